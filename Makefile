@@ -211,7 +211,7 @@ test-chart: #- check what the Helm chart renders, without a cluster (installs He
 
 test-kubernetes: programs #- test the images and the chart on a private Kubernetes; needs root (SCENARIOS=, KUBERNETES_ARGS=)
 	MILLRACE_MODEL= python3 deploy/fetch.py --models smollm2 gpt2
-	python3 -B tests/kubernetes/run.py --bin "$(bin)" $(KUBERNETES_ARGS) $(SCENARIOS)
+	python3 -B tests/kubernetes/run.py --bin "$(bin)" --released "$$($(released_programs))" $(KUBERNETES_ARGS) $(SCENARIOS)
 
 test-observability: setup-q4 tested-programs #- test traces, metrics, alerts and /ui with a collector, Prometheus and Chromium (TESTS=)
 	tests/observability/install-tools
@@ -221,13 +221,11 @@ test-vocabs: setup #- test GGUF tokenizers against llama.cpp's vocabularies (VOC
 	$(if $(VOCABS),,$(error set VOCABS to the models directory of a llama.cpp checkout))
 	MILLRACE_VOCABS='$(abspath $(VOCABS))' $(cargo_test) --lib whole_vocabularies -- --ignored --nocapture
 
-# Only the newest release is mixed with this checkout in the tests of breakpoints.
-without_states = f7d2599 9a27f77 d5ab9fd 4dc7b19
+released_programs = python3 -B tests/released/build_programs.py --repository '$(GIT_CLONE)'
 
-test-upgrade: build-tests #- roll a cluster from a release to this checkout (RELEASE=a name in tests/data/released, or PREVIOUS=its binaries; TESTS=)
-	$(if $(PREVIOUS)$(RELEASE),,$(error set RELEASE to one of $(notdir $(wildcard tests/data/released/*)), or PREVIOUS to a folder of binaries))
-	previous=$(if $(PREVIOUS),'$(abspath $(PREVIOUS))',$$(python3 -B tests/released/build_programs.py '$(RELEASE)' --repository '$(GIT_CLONE)')); \
-	MILLRACE_PREVIOUS_BIN="$$previous" $(e2e) $(or $(TESTS),previous_release) --ignored $(if $(filter $(without_states),$(RELEASE)),--skip breakpoints::)
+test-upgrade: tested-programs #- upgrade clusters of the newest release to this checkout (PREVIOUS=its binaries, if you have them; TESTS=)
+	previous=$(if $(PREVIOUS),'$(abspath $(PREVIOUS))',$$($(released_programs))/bin); \
+	MILLRACE_PREVIOUS_BIN="$$previous" MILLRACE_BIN="$(tested)" $(unittest) discover -v -s tests/released $(selected)
 
 test-openssl: build-tests #- test certificate chains, bundles and CA rotation with files made by OpenSSL 3
 	@command -v openssl >/dev/null || { echo "test-openssl: openssl is missing" >&2; exit 1; }

@@ -2,7 +2,6 @@
 #
 # They take the programs of `make build-tests`, so that none waits for Cargo's lock while another step compiles.
 
-newest_release := 691ea50
 on_built = $(MAKE) BIN="$(built)"
 
 ci_planted_bugs := SkipDigest,EarlyAck,EvictedBlockWritten,LastRowUnchecked,ReadHoldEndsEarly,SwitchAtLastNode,FastPoolNotHeld,StaleRemovalObeyed
@@ -19,7 +18,7 @@ ci-planted:
 	$(MAKE) sim MUTANTS=$(ci_planted_bugs) UNOPTIMISED=1
 
 ci-release:
-	python3 -B tests/released/build_programs.py $(newest_release) --repository '$(GIT_CLONE)'
+	$(released_programs)
 
 ci-python: check-python
 
@@ -40,7 +39,7 @@ ci-pressure:
 	$(on_built) test-pressure TESTS='$(ci_pressure)'
 
 ci-upgrade:
-	$(MAKE) test-upgrade RELEASE=$(newest_release) TESTS=a_cluster_rolls_from_the_previous_release
+	$(on_built) test-upgrade
 
 ci-hosts:
 	$(on_built) test-hosts TESTS=test_a_short_stream_of_a_killed_node_resumes

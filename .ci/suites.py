@@ -3,7 +3,6 @@
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
-RELEASES = sorted(path.name for path in (ROOT / "tests/data/released").iterdir())
 
 LIBTORCH = "python3 deploy/fetch.py --models"
 BUILD = "make build-tests"
@@ -48,5 +47,4 @@ HEAVY = {
     "agents": [f"{INSTALL_IP} && make test-agents"],
     "observability": ["make test-observability"],
     "kubernetes": ["tests/kubernetes/install-tools && make test-kubernetes"],
-    "upgrade": [f"make test-upgrade RELEASE={release}" for release in RELEASES],
 }

@@ -42,7 +42,7 @@ LONGEST_FIRST = (
     "kernels",
     "crates/checkpoint",
     "crates/log",
-    "crates/core",
+    "crates/scheduler",
 )
 CLUSTERS = "clusters"
 BACKGROUND = "nice -n 19 "

@@ -10,10 +10,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use millrace_cluster::cluster::Entry;
+use millrace_cluster::cluster::usage::{Account, Amounts, Report};
 use millrace_control::gateway::Gateway;
 use millrace_control::usage::{Outbox, REPORT_INTERVAL, SAVE_INTERVAL, StorageMeter};
-use millrace_core::cluster::Entry;
-use millrace_core::cluster::usage::{Account, Amounts, Report};
 use millrace_net::shutdown::Shutdown;
 use parking_lot::Mutex;
 use tracing::{debug, warn};

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use millrace_adapters::{Copies, Keeping};
+use millrace_cluster::cluster::{Cluster, Node};
 use millrace_control::freshness::Standing;
-use millrace_core::cluster::{Cluster, Node};
-use millrace_core::message::{Adapter, AdapterCopy, AdapterList, Hello, WeightsSource};
 use millrace_net::endpoint::Endpoint;
+use millrace_types::message::{Adapter, AdapterCopy, AdapterList, Hello, WeightsSource};
 use tokio::task::spawn_blocking;
 
 use crate::dispatch::Dispatcher;
@@ -99,9 +99,11 @@ fn needs_copy(adapter: &Adapter) -> bool {
 
 /// The adapters of all models, also of one that this process was started without. O(adapters + nodes).
 fn wanted(cluster: &Cluster) -> AdapterList {
-    let mut list = AdapterList::default();
-    list.index = cluster.applied();
-    list.adapters = cluster.adapters().iter().map(|each| each.adapter.clone()).filter(needs_copy).collect();
+    let mut list = AdapterList {
+        index: cluster.applied(),
+        adapters: cluster.adapters().iter().map(|each| each.adapter.clone()).filter(needs_copy).collect(),
+        ..Default::default()
+    };
     if list.adapters.is_empty() {
         return list;
     }

@@ -6,21 +6,22 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use futures_util::future::join_all;
-use millrace_control::auto_join::{Applicant, Decision, Discovery, PeerState, unused_id};
-use millrace_core::ids::{Epoch, NodeId, ReplicaId};
-use millrace_core::message::{Hello, Message, Role};
+use millrace_admin::members::{Applicant, MembersOp};
+use millrace_admin::{Error, Request};
+use millrace_control::auto_join::{Decision, Discovery, PeerState, unused_id};
 use millrace_net::dial::Dialer;
 use millrace_net::endpoint::{Accepting, CloseCode, Endpoint};
 use millrace_net::link::{HELLO_TIMEOUT, Link};
 use millrace_net::renew;
 use millrace_net::shutdown::Shutdown;
+use millrace_types::ids::{Epoch, NodeId, ReplicaId};
+use millrace_types::message::{Frame, Hello, Role};
 use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use crate::config::ReplicaConfig;
-use crate::links::next_message;
 use crate::propose::{COMMIT_WAIT_MAX, Proposer};
 
 /// The query of a probe. The answer is a [`PeerState`].
@@ -65,17 +66,17 @@ pub async fn identify(mut config: ReplicaConfig, endpoint: &Endpoint, shutdown: 
 pub async fn become_voter(config: ReplicaConfig, proposer: Proposer, shutdown: Shutdown) {
     let address = config.address(&proposer.cluster.read());
     let is_learner = config.flags.is_learner(config.flags.id);
-    let applicant = Applicant { id: config.me.0, name: config.flags.name, address };
-    // An older leader would promote a learner, so that has a request which it does not know.
-    let query =
-        json!({"q": "members", "op": if is_learner { "admit_learner" } else { "admit" }, "applicant": applicant}).to_string();
+    let id = config.me.0;
+    let applicant = Applicant { id, name: config.flags.name, address };
+    let op = if is_learner { MembersOp::AdmitLearner { applicant } } else { MembersOp::Admit { applicant } };
+    let query = Request::Members { op, passed_on: false }.encode(false);
     let mut waiting = Waiting::new(if is_learner { "not a member yet" } else { "not a voter yet" });
     for turn in 0_usize.. {
         let members = proposer.raft.status().members;
-        if is_learner && members.is_voter(applicant.id) {
+        if is_learner && members.is_voter(id) {
             warn!("--voters does not demote this voter; remove it with `millctl members remove`, and empty its --dir");
         }
-        if members.is_voter(applicant.id) || is_learner && members.is_learner(applicant.id) || shutdown.has_begun() {
+        if members.is_voter(id) || is_learner && members.is_learner(id) || shutdown.has_begun() {
             return;
         }
         let linked = proposer.replicas.linked_ids();
@@ -84,7 +85,7 @@ pub async fn become_voter(config: ReplicaConfig, proposer: Proposer, shutdown: S
             None => Err("no peer is connected".into()),
         };
         if let Err(reason) = result {
-            waiting.report(reason);
+            waiting.report(Error::decode(&reason).to_string());
         }
         sleep(RETRY_INTERVAL).await;
     }
@@ -103,7 +104,7 @@ pub async fn offer(proposer: &Proposer, ordinal: ReplicaId) -> PeerState {
 
 /// Answers probe `id` and waits for the prober to close the link.
 pub async fn answer(link: &Link, id: u64, state: &PeerState) {
-    if link.send_frame(&Message::Answer { id, result: Ok(json!(state).to_string()) }.into()).is_ok() {
+    if link.send_frame(&Frame::Answer { id, result: Ok(json!(state).to_string()) }).is_ok() {
         let _ = timeout(HELLO_TIMEOUT, link.closed()).await;
     }
 }
@@ -128,9 +129,9 @@ async fn discover(mut discovery: Discovery, config: &ReplicaConfig, endpoint: &E
 
 async fn probe(dialer: &Dialer, endpoint: &Endpoint, hello: &Hello) -> Result<PeerState> {
     let (link, mut receiver) = dialer.dial(endpoint, hello).await?;
-    link.send_frame(&Message::Query { id: 0, json: PROBE.into() }.into())?;
-    while let Some(message) = timeout(ANSWER_TIMEOUT, next_message(&mut receiver)).await.context("the probe timed out")? {
-        if let Message::Answer { result, .. } = message {
+    link.send_frame(&Frame::Query { id: 0, json: PROBE.into() })?;
+    while let Some(message) = timeout(ANSWER_TIMEOUT, receiver.receive()).await.context("the probe timed out")? {
+        if let Frame::Answer { result, .. } = message {
             return Ok(serde_json::from_str(&result.map_err(anyhow::Error::msg)?)?);
         }
     }
@@ -153,8 +154,8 @@ async fn accept_probe(accepting: Accepting, hello: Hello, state: PeerState) -> R
         return Ok(());
     }
     let (link, mut receiver) = Link::accept(connection, &hello).await?;
-    match timeout(HELLO_TIMEOUT, next_message(&mut receiver)).await? {
-        Some(Message::Query { id, json }) if json == PROBE => answer(&link, id, &state).await,
+    match timeout(HELLO_TIMEOUT, receiver.receive()).await? {
+        Some(Frame::Query { id, json }) if json == PROBE => answer(&link, id, &state).await,
         _ => link.close(NO_LOG),
     }
     Ok(())

@@ -7,21 +7,18 @@ use std::time::Duration;
 use clap::Parser;
 use millrace_api::options::ApiArgs;
 use millrace_api::server::ServerArgs;
+use millrace_control::route::policy::Policy;
 use millrace_control::standby::ScaleToZero;
-use millrace_core::layout::{Dtype, KvCacheDtype};
-use millrace_core::route::policy::Policy;
-use millrace_net::address::HostPort;
-use millrace_net::args::{parse_block_tokens, parse_replica_host};
-use millrace_net::telemetry::LogFormat;
+use millrace_options::parsers::{parse_block_tokens, parse_replica_host};
+use millrace_telemetry::LogFormat;
+use millrace_types::address::HostPort;
+use millrace_types::layout::{Dtype, KvDtype};
 
-#[allow(deprecated)]
-pub use crate::compat::cli::{Cli, Options};
 use crate::models::ModelArgs;
 
 /// A coordinator replica: keeps the cluster's state with its Raft peers, and serves the API.
 #[derive(Parser, Clone, Debug)]
 #[command(name = "coordinator", version, long_about = None)]
-#[non_exhaustive]
 pub struct Flags {
     /// This replica's id; one of --peers, unless it joins
     #[arg(long, help_heading = "Cluster")]
@@ -63,7 +60,7 @@ pub struct Flags {
     pub dtype: Dtype,
     /// Data type of the KV cache, the same on every node: auto (as --dtype), bf16, int8 or f32
     #[arg(long, visible_alias = "kv-cache-dtype", env = "MILLRACE_KV_DTYPE", value_name = "TYPE", help_heading = "Model")]
-    pub kv_dtype: Option<KvCacheDtype>,
+    pub kv_dtype: Option<KvDtype>,
     /// Tokens per KV block, the same on every node: 16, 32, 64, 128 or 256
     #[arg(long, visible_alias = "block-size", default_value_t = 16, value_parser = parse_block_tokens, help_heading = "Model")]
     pub block_tokens: u16,
@@ -89,14 +86,14 @@ pub struct Flags {
     /// For a model without weights here, serve those of the nodes that have one of these names as their --rollout. New names move
     /// requests to new weights once all coordinators have them
     #[arg(long, env = "MILLRACE_ROLLOUT", value_name = "NAME,...", value_delimiter = ',', help_heading = "Cluster")]
-    #[arg(value_parser = millrace_net::args::parse_rollout)]
+    #[arg(value_parser = millrace_options::parsers::parse_rollout)]
     pub rollout: Vec<String>,
     /// How long a request waits for a node of the chosen weights while only other weights have nodes [default: 0]
     #[arg(long, env = "MILLRACE_WEIGHTS_TIMEOUT", value_name = "SECONDS", help_heading = "Cluster")]
     pub weights_timeout: Option<u32>,
     /// Cap on the mean rate of KV from one zone to another, in gigabits a second; 0 keeps KV in its zone [default: no cap]
     #[arg(long = "max-cross-zone-gbps", env = "MILLRACE_MAX_CROSS_ZONE_GBPS", value_name = "GBPS", help_heading = "Cluster")]
-    #[arg(value_parser = millrace_net::args::parse_gbps)]
+    #[arg(value_parser = millrace_options::parsers::parse_gbps)]
     pub cross_zone_bytes_per_s: Option<u64>,
     /// Seconds that running requests get to finish at shutdown; a failover proxy resumes the rest on another replica
     #[arg(long, default_value_t = 4, help_heading = "Process")]

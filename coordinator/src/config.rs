@@ -3,13 +3,11 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context, ensure};
-use millrace_core::cluster::Cluster;
-use millrace_core::ids::ReplicaId;
-use millrace_net::address::HostPort;
+use millrace_cluster::cluster::Cluster;
+use millrace_types::address::HostPort;
+use millrace_types::ids::ReplicaId;
 
 use crate::cli::Flags;
-#[allow(deprecated)]
-pub use crate::compat::cli::{Args, Config};
 use millrace_log::{CLUSTER_ID_BYTES_MAX, LEARNERS_MAX, VOTERS_MAX};
 
 /// Longest name of a process, in bytes.
@@ -121,53 +119,42 @@ fn check_name(what: &str, name: &str, bytes_max: usize) -> anyhow::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use clap::{CommandFactory, Parser};
-    use millrace_core::cluster::{Command, MemberChange};
+    use clap::Parser;
+    use millrace_cluster::cluster::{Command, MemberChange};
 
     use super::*;
 
-    fn args(peers: &str, id: &str) -> Result<Args, clap::Error> {
+    fn args(peers: &str, id: &str) -> Result<Flags, clap::Error> {
         let fixed = "coordinator --name c-1 --listen 127.0.0.1:1 --dir d --certs c --cluster x --model m";
-        Args::try_parse_from(fixed.split(' ').chain(["--peers", peers, "--id", id]))
+        Flags::try_parse_from(fixed.split(' ').chain(["--peers", peers, "--id", id]))
     }
 
     #[test]
     fn peers_name_every_replica_once() {
-        let config = Config::new(args("2=127.0.0.1:2,1=127.0.0.1:1", "1").unwrap()).unwrap();
+        let config = ReplicaConfig::new(args("2=127.0.0.1:2,1=127.0.0.1:1", "1").unwrap()).unwrap();
         assert_eq!(config.founders(), [1, 2]);
-        assert_eq!(config.others.keys().copied().collect::<Vec<_>>(), [ReplicaId(2)]);
+        assert_eq!(config.peers.keys().copied().collect::<Vec<_>>(), [ReplicaId(1), ReplicaId(2)]);
         assert_eq!((config.replica_name(ReplicaId(2)), config.replica_of("c-2")), ("c-2".into(), Some(ReplicaId(2))));
         assert_eq!((config.replica_of("c-7"), config.replica_of("x-2")), (Some(ReplicaId(7)), None));
         assert_eq!((config.replica_of("c-0"), config.replica_of("c-02"), config.replica_of("c")), (None, None, None));
-        assert!(Config::new(args("2=127.0.0.1:2", "1").unwrap()).is_err());
-        assert!(Config::new(args("2=127.0.0.1:2", "2").unwrap()).is_err(), "c-1 is not replica 2's name");
-        assert!(Config::new(args("1=127.0.0.1:2,1=127.0.0.1:3", "1").unwrap()).is_err());
+        assert!(ReplicaConfig::new(args("2=127.0.0.1:2", "1").unwrap()).is_err());
+        assert!(ReplicaConfig::new(args("2=127.0.0.1:2", "2").unwrap()).is_err(), "c-1 is not replica 2's name");
+        assert!(ReplicaConfig::new(args("1=127.0.0.1:2,1=127.0.0.1:3", "1").unwrap()).is_err());
         assert!(args("1=nowhere", "1").is_err());
     }
 
     #[test]
     fn who_joins_need_not_be_listed() {
-        let joins = |peers, id| Config::new(Args { join: true, name: format!("c-{id}"), ..args(peers, id).unwrap() });
+        let joins = |peers, id| ReplicaConfig::new(Flags { join: true, name: format!("c-{id}"), ..args(peers, id).unwrap() });
         let config = joins("2=127.0.0.1:2,1=127.0.0.1:1", "4").unwrap();
-        assert_eq!((config.founders(), config.others.len()), (vec![], 2));
+        assert_eq!((config.founders(), config.peers.len()), (vec![], 2));
         let mut cluster = Cluster::new();
         assert_eq!(config.address(&cluster), "127.0.0.1:1", "where it listens");
         let (replica, name, address) = (ReplicaId(4), "c-4".to_owned(), "10.0.0.4:7000".to_owned());
-        cluster.apply(1, &Command::Members(MemberChange::Add { replica, name, address }));
+        cluster.apply_entry(1, &Command::Members(MemberChange::Add { replica, name, address }).into());
         assert_eq!(config.address(&cluster), "10.0.0.4:7000", "as the operator said");
         assert!(joins("4=127.0.0.1:4", "4").is_err(), "nobody to join");
         assert!(joins("1=127.0.0.1:1", "0").is_err());
-    }
-
-    #[test]
-    fn every_released_flag_is_kept() {
-        let (current, released) = (Flags::command(), crate::cli::Cli::command());
-        for old in released.get_arguments() {
-            let new =
-                current.get_arguments().find(|new| new.get_long() == old.get_long()).unwrap_or_else(|| panic!("{old:?} is gone"));
-            assert_eq!((new.get_env(), new.get_default_values()), (old.get_env(), old.get_default_values()), "{old:?}");
-            assert_eq!(new.is_required_set(), old.is_required_set(), "{old:?}");
-        }
     }
 
     #[test]

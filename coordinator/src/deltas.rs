@@ -2,9 +2,9 @@
 
 use std::time::Instant;
 
-pub use millrace_control::deltas::{BATCH_DELTAS_MAX, BATCH_OPS_MAX, FOLD_WAIT, REPORTS_MAX, Report, Reported, must_join_again};
+use millrace_cluster::cluster::Entry;
+use millrace_control::deltas::Reported;
 use millrace_control::drive::{CacheReports, ReportsInput};
-use millrace_core::cluster::Entry;
 use tokio::sync::mpsc;
 use tokio::time::sleep_until;
 
@@ -39,8 +39,10 @@ mod tests {
     use std::sync::Arc;
 
     use millrace_control::deltas::next_batch;
-    use millrace_core::ids::{BlockHash, Epoch, NodeId};
-    use millrace_core::message::{BlockOp, DELTA_OPS_MAX, Delta};
+    use millrace_types::ids::{BlockHash, Epoch, NodeId};
+    use millrace_types::message::{BlockOp, DELTA_OPS_MAX, Delta};
+
+    use millrace_control::deltas::{BATCH_OPS_MAX, Report};
 
     use super::*;
 
@@ -51,7 +53,7 @@ mod tests {
         let mut queue = (1..=40).map(|seq| Reported { report: delta(seq), reply: Arc::new(|_| true) }).collect();
         let batch = next_batch(&mut queue).unwrap();
         assert_eq!(batch.waiting.len(), BATCH_OPS_MAX / DELTA_OPS_MAX);
-        assert!(millrace_core::cluster::encode(&batch.command).len() <= millrace_log::COMMAND_BYTES_MAX);
+        assert!(batch.command.encode().len() <= millrace_log::COMMAND_BYTES_MAX);
         assert_eq!(queue.len(), 40 - BATCH_OPS_MAX / DELTA_OPS_MAX);
     }
 }

@@ -18,43 +18,32 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
+use millrace_api::traffic::Traffic;
+use millrace_control::decisions::Decisions;
 use millrace_control::drive::Request;
 use millrace_control::gateway::Gateway;
 use millrace_control::models::{Models, Served, Unbound};
-use millrace_control::types::{NodeEvent, Output, RequestSpec, RequestStats};
-use millrace_control::{asked, routing, types};
-pub use millrace_control::{decisions, request};
-use millrace_core::identity::Fingerprint;
-use millrace_core::ids::{BlockHash, NodeId, ReplicaId, RequestId, TokenId};
-use millrace_core::message::{HandoverStats, ModelIdentity};
-use millrace_core::route::policy::Policy;
+use millrace_control::observe::BeliefCounts;
+use millrace_control::request::Running;
+use millrace_control::route::policy::Policy;
+use millrace_control::routing::Routing;
+use millrace_control::types::{NodeEvent, Output, RequestSpec, RequestStats, SubmitError};
+use millrace_types::identity::Fingerprint;
+use millrace_types::ids::{BlockHash, NodeId, ReplicaId, RequestId, TokenId};
+use millrace_types::message::{HandoverStats, ModelIdentity};
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::Instrument;
 
-#[allow(deprecated)]
-pub use crate::compat::dispatch::{Running, registry};
 use crate::journal::{Call, Journal};
 use crate::lifecycle::Lifecycle;
 use crate::nodes::Nodes;
 use crate::state::SharedCluster;
-use crate::traffic::Traffic;
+use millrace_host::Budget;
 use millrace_log::RaftStatus;
-use millrace_memory::Budget;
 
-pub use asked::{Asked, AskedPrefixes};
 use backlog::Backlog;
-use decisions::Decisions;
 use image_files::ImageFiles;
-pub(crate) use inboxes::INPUTS_MAX;
 use inboxes::Inboxes;
-pub use routing::BeliefCounts;
-use routing::Routing;
-pub use types::{
-    ATTEMPTS_MAX, CACHE_SALT_BYTES_MAX, CachedAt, DEFAULT_TENANT, FailureKind, REQUEST_BUDGET, REQUESTS_MAX, SubmitError, Timings,
-    Usage,
-};
-#[allow(deprecated)]
-pub use types::{Delivered, Event, Explanation, Prompt};
 use unread::Unread;
 use wakers::Wakers;
 
@@ -129,7 +118,7 @@ impl Dispatcher {
     ) -> Self {
         let routing = Routing::new(Instant::now(), Decisions::with_clock(unix_ms));
         let gateway = Gateway::serving(me, models, cluster, nodes.table.clone(), routing);
-        gateway.registry.raise_capacity((millrace_memory::Limit::tightest().bytes / MEMORY_PER_REQUEST_BYTES) as usize);
+        gateway.registry.raise_capacity((millrace_host::Limit::tightest().bytes / MEMORY_PER_REQUEST_BYTES) as usize);
         let wakers = Arc::<Wakers>::default();
         let woken = wakers.clone();
         gateway.enable_queue(move |id| woken.wake(id));
@@ -203,7 +192,7 @@ impl Dispatcher {
         let (inbox, turn) = (self.0.inboxes.open(id), self.0.wakers.open(id));
         let unread = Arc::new(Unread::new(self.0.memory.hold(&spec.tenant)));
         let request = Request::submit(now, self.0.gateway.clone(), id, spec, &mut &*self.0).inspect_err(|_| self.0.close(id))?;
-        let nodes = request.state().running().into_iter().flat_map(request::Running::needs).map(|peer| peer.node).collect();
+        let nodes = request.state().running().into_iter().flat_map(Running::needs).map(|peer| peer.node).collect();
         // The task keeps one place for a slow client's failure.
         let (sender, outputs) = mpsc::channel(unread::OUTPUTS_MAX + 1);
         let (mut took, stats) = oneshot::channel();
@@ -223,12 +212,6 @@ impl Dispatcher {
     /// When the tenant is unknown.
     pub fn block_names(&self, tenant: &str, tokens: &[TokenId]) -> Result<Vec<BlockHash>, SubmitError> {
         self.0.gateway.names_of(tenant, tokens)
-    }
-
-    /// Which beginnings of prompts this gateway is asked for most, the most frequent first.
-    #[must_use]
-    pub fn asked(&self, most: usize) -> Vec<Asked> {
-        self.0.gateway.models.first().asked.ranked(most)
     }
 
     /// Tokens of prompt and answer that a request may have, by the cluster's settings.

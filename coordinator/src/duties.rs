@@ -5,16 +5,16 @@ use std::time::Instant;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
+use millrace_cluster::cluster::{Member, ReplicaInfo};
 use millrace_control::drive::{self, DutiesInput, DutiesOutput, DutiesSetup, LogStatus};
 use millrace_control::gateway::Gateway;
 use millrace_control::quarantine::Quarantined;
-use millrace_core::cluster::{Member, ReplicaInfo};
-use millrace_core::identity::TenantKey;
 use millrace_net::shutdown::Shutdown;
-use serde_json::json;
+use millrace_types::identity::TenantKey;
 use tokio::time::sleep_until;
 
 use crate::admin::MEMBER_WAIT_MAX;
+use crate::admin::peers::PeerRequest;
 use crate::config::ReplicaConfig;
 use crate::propose::Proposer;
 use millrace_log::Role;
@@ -51,15 +51,14 @@ impl Duties {
                     DutiesOutput::Propose(entry) => proposals.push(self.proposer.propose_entry(entry)),
                     DutiesOutput::Share(list) => shares.push(self.share(list)),
                     DutiesOutput::Stop => self.proposer.raft.shutdown(),
-                    other => unreachable!("the coordinator has no handler for {other:?}"),
                 }
             }
         }
     }
 
-    /// A replica that misses the list gets the next one. One of an older release refuses the query.
+    /// A replica that misses the list gets the next one.
     async fn share(&self, list: Vec<Quarantined>) {
-        let query = json!({"q": "quarantine", "requests": list}).to_string();
+        let query = PeerRequest::Quarantine { requests: list }.encode();
         let others = self.proposer.roster.others().into_keys();
         join_all(others.map(|id| self.proposer.replicas.query(id, query.clone(), MEMBER_WAIT_MAX))).await;
     }
@@ -69,7 +68,6 @@ impl Duties {
         status.is_leader = raft.role == Role::Leader;
         status.has_leader = raft.leader.is_some();
         status.is_disk_full = raft.disk_full;
-        status.versions = self.proposer.member_versions();
         status.member = raft.members.contains(self.proposer.me.0).then(|| {
             let address = self.config.address(&self.proposer.cluster.read());
             Member { name: self.config.flags.name.clone(), address, log: Some(raft.log) }

@@ -17,22 +17,23 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
+use millrace_admin::health::{RequestTotals, TransferTotals};
+use millrace_admin::tenants::Recent;
 use millrace_api::adapters::Api;
 use millrace_control::history::{Diagnosis, Explanation};
 use millrace_control::place::Route;
 use millrace_control::types::SessionHold;
-use millrace_core::ids::{AttemptId, RequestId};
-use millrace_core::message::{HandoverStats, PrefillStats};
-use millrace_core::route::Slo;
-use millrace_net::telemetry::trace::{Context, unix_ms};
-use millrace_net::telemetry::vllm::Vllm;
+use millrace_telemetry::trace::{Context, unix_ms};
+use millrace_telemetry::vllm::Vllm;
+use millrace_types::ids::{AttemptId, RequestId};
+use millrace_types::message::{HandoverStats, PrefillStats};
+use millrace_types::slo::Slo;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use self::cache::{CacheLog, Prompt};
 pub(crate) use self::call::Call;
 use self::history::History;
-pub(crate) use self::history::Recent;
 use crate::tenant::TenantId;
 
 /// Records that are kept. At the bound the oldest finished one is forgotten; running requests have their own bounds.
@@ -51,31 +52,6 @@ pub(crate) struct Journal {
     transfers: Mutex<TransferTotals>,
     /// Locked after a record, never before.
     ended: Mutex<RequestTotals>,
-}
-
-/// The HTTP requests since the gateway's start, for `millctl top`. One with several inputs or choices counts once.
-#[derive(Clone, Copy, Debug, Default, serde::Serialize)]
-pub(crate) struct RequestTotals {
-    open: u64,
-    completed: u64,
-    failed: u64,
-}
-
-/// The KV transfers since the gateway's start, for `millctl top`.
-#[derive(Clone, Copy, Debug, Default, serde::Serialize)]
-pub(crate) struct TransferTotals {
-    count: u64,
-    bytes: u64,
-    /// The time that prefill did not hide.
-    exposed_us: u64,
-}
-
-impl TransferTotals {
-    const fn add(&mut self, stats: &HandoverStats) {
-        self.count += 1;
-        self.bytes = self.bytes.saturating_add(stats.bytes);
-        self.exposed_us = self.exposed_us.saturating_add(stats.exposed_us);
-    }
 }
 
 /// One HTTP request.
@@ -253,7 +229,7 @@ impl Journal {
 
     /// Adds a KV transfer to the record of its request, which may have ended. O(newer records).
     pub(crate) fn transferred(&self, now: Instant, stats: &HandoverStats, transport: &'static str) {
-        self.transfers.lock().add(stats);
+        self.transfers.lock().add(stats.bytes, stats.exposed_us);
         let records = self.records.lock();
         let mut newest = records.iter().rev().map(|record| record.lock());
         let Some(mut record) = newest.find(|record| record.unreported.contains(&stats.attempt)) else { return };

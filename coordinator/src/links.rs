@@ -12,22 +12,22 @@ use std::sync::Arc;
 
 use millrace_control::drive::NodeLinks;
 use millrace_control::weights::Downloads;
-use millrace_core::ids::{Epoch, NodeId, ReplicaId};
-use millrace_core::message::{Frame, Hello, Message, Role};
-use millrace_net::endpoint::{Connection, Endpoint};
+use millrace_net::endpoint::{ConnectError, Connection, Endpoint};
 use millrace_net::frame::FRAME_MAX;
 use millrace_net::link::{Link, LinkError, LinkReceiver};
 use millrace_net::shutdown::Shutdown;
+use millrace_types::ids::{Epoch, NodeId, ReplicaId};
+use millrace_types::message::{Frame, Hello, Role};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc};
 use tracing::{debug, info, warn};
 
 use crate::admin::Admin;
 use crate::config::ReplicaConfig;
-use crate::deltas::Reported;
 use crate::dispatch::Dispatcher;
-use crate::nodes::Outbox;
 use crate::propose::Proposer;
+use millrace_control::deltas::Reported;
+use millrace_control::nodes::Outbox;
 
 /// Commands and queries of peers that are being answered at a time; one more is refused.
 pub const ANSWERING_MAX: usize = 256;
@@ -70,6 +70,8 @@ impl Links {
             tokio::spawn(async move {
                 match accepting.finish().await {
                     Ok(connection) => links.greet(connection).await,
+                    // The endpoint has logged it, and `millctl doctor` reads the refusals.
+                    Err(ConnectError::OtherProtocol { peer, reason }) => _ = links.admin.refused(&peer.name, &reason),
                     Err(error) => debug!(%error, "a handshake failed"),
                 }
             });
@@ -94,19 +96,12 @@ impl Links {
                     info!(%peer, reason, "a peer is refused");
                 }
             }
+            Err(LinkError::Connect(ConnectError::OtherProtocol { peer, reason })) => _ = self.admin.refused(&peer.name, &reason),
             Err(error) => debug!(%error, "a peer sent no greeting"),
         }
     }
 
     async fn serve(self: Arc<Self>, link: Link, receiver: LinkReceiver) {
-        if let (Role::Coordinator, Some(model)) = (link.peer().role, &link.hello().model)
-            && let Err(reason) = self.dispatcher.gateway().models.check_single_model_peer(model)
-        {
-            if self.admin.refused(&link.peer().name, &reason) {
-                warn!(peer = %link.peer(), reason, "a peer is refused");
-            }
-            return link.close(&reason);
-        }
         match link.peer().role {
             Role::Coordinator => self.serve_replica(link, receiver).await,
             Role::Prefill | Role::Decode if link.hello().is_for_weights() => self.serve_weights(link, receiver).await,
@@ -116,8 +111,8 @@ impl Links {
     }
 
     async fn serve_admin(self: Arc<Self>, link: Link, mut receiver: LinkReceiver) {
-        while let Some(message) = next_message(&mut receiver).await {
-            if let Message::Query { id, json } = message {
+        while let Some(message) = receiver.receive().await {
+            if let Frame::Query { id, json } = message {
                 self.answer_query(&link, id, json);
             }
         }
@@ -125,41 +120,32 @@ impl Links {
 
     fn answer_forward(&self, from: ReplicaId, link: &Link, id: u64, command: Vec<u8>) {
         let (proposer, busy) = (self.proposer.clone(), Err("too many commands are in flight".into()));
-        let answer = async move { Message::Forwarded { id, result: proposer.forwarded(from, command).await } };
-        self.answer(link, Message::Forwarded { id, result: busy }, answer);
+        let answer = async move { Frame::Forwarded { id, result: proposer.forwarded(from, command).await } };
+        self.answer(link, Frame::Forwarded { id, result: busy }, answer);
     }
 
     fn answer_query(&self, link: &Link, id: u64, json: String) {
         let (admin, busy) = (self.admin.clone(), Err("too many queries are in flight".into()));
         let by = format!("{} certificate {}", link.peer().role.as_str(), link.peer().name);
-        let answer = async move { Message::Answer { id, result: admin.query_by(&by, &json).await } };
-        self.answer(link, Message::Answer { id, result: busy }, answer);
+        let answer = async move { Frame::Answer { id, result: admin.query_by(&by, &json).await } };
+        self.answer(link, Frame::Answer { id, result: busy }, answer);
     }
 
     /// Sends an answer when there is one, or at once that there are too many to be found. Who has left misses it.
-    fn answer(&self, link: &Link, busy: Message, answer: impl Future<Output = Message> + Send + 'static) {
+    fn answer(&self, link: &Link, busy: Frame, answer: impl Future<Output = Frame> + Send + 'static) {
         let (link, permit) = (link.clone(), self.answering.clone().try_acquire_owned());
-        let Ok(permit) = permit else { return drop(link.send_frame(&busy.into())) };
+        let Ok(permit) = permit else { return drop(link.send_frame(&busy)) };
         tokio::spawn(async move {
-            let _ = link.send_frame(&answer.await.into());
+            let _ = link.send_frame(&answer.await);
             drop(permit);
         });
-    }
-}
-
-/// The next message from a replica or an operator, to whom no other frame means anything. `None` when the link has ended. Cancel-safe.
-pub(crate) async fn next_message(receiver: &mut LinkReceiver) -> Option<Message> {
-    loop {
-        if let Frame::Message(message) = receiver.receive().await? {
-            return Some(message);
-        }
     }
 }
 
 /// Hands messages to a link; a link that does not take one has ended or ends by it.
 fn outbox(link: &Link) -> Outbox {
     let link = link.clone();
-    Arc::new(move |message: Message| link.send_frame(&message.into()).is_ok())
+    Arc::new(move |frame: Frame| link.send_frame(&frame).is_ok())
 }
 
 /// Carries raft's frames to the links, until raft stops. A frame for a replica without a link is dropped: raft sends again.
@@ -169,6 +155,6 @@ pub async fn carry_raft(proposer: Proposer, mut frames: mpsc::Receiver<(u64, Vec
             warn!(to, bytes = frame.len(), "dropped a Raft frame that is too large to send");
             continue;
         }
-        proposer.replicas.send(ReplicaId(to), Message::Raft(frame));
+        proposer.replicas.send(ReplicaId(to), Frame::Raft(frame));
     }
 }

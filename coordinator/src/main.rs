@@ -6,10 +6,11 @@ use coordinator::cli::Flags;
 use coordinator::config::ReplicaConfig;
 use coordinator::serve;
 use millrace_net::shutdown::Shutdown;
-use millrace_net::telemetry::{self, LogFormat, otlp};
+use millrace_telemetry as telemetry;
+use millrace_telemetry::{LogFormat, otlp};
 
 fn main() -> ExitCode {
-    let flags: Flags = millrace_net::flags::parse();
+    let flags: Flags = millrace_options::flags::parse();
     let log = flags.log;
     let config = match ReplicaConfig::new(flags) {
         Ok(config) => config,
@@ -22,8 +23,8 @@ fn main() -> ExitCode {
 }
 
 fn run(config: ReplicaConfig) -> anyhow::Result<()> {
-    millrace_memory::fit_allocator_to_limits();
-    millrace_memory::keep_request_buffers();
+    millrace_host::fit_allocator_to_limits();
+    millrace_host::keep_request_buffers();
     telemetry::init(config.flags.log)?;
     otlp::start("millrace-coordinator", &config.flags.name);
     millrace_api::seeds::start(config.flags.api.defaults.seed, config.flags.id);

@@ -9,10 +9,10 @@ use anyhow::{Context, Result, bail, ensure};
 use millrace_checkpoint::hub::{Files, Hub, ModelId, Requirements};
 use millrace_checkpoint::{Checkpoint, HfOverrides, WeightFiles};
 use millrace_control::models::{Models, Served, Weights};
-use millrace_core::cluster::NAME_BYTES_MAX;
-use millrace_core::layout::{Dtype, KvCacheDtype};
-use millrace_net::args::parse_block_tokens;
-use millrace_net::flags::{ChatTemplateSource, ModelFlags};
+use millrace_options::flags::{ChatTemplateSource, ModelFlags};
+use millrace_options::parsers::parse_block_tokens;
+use millrace_types::layout::{Dtype, KvDtype};
+use millrace_types::limits::NAME_BYTES_MAX;
 use tracing::{info, warn};
 
 use crate::cli::Flags;
@@ -43,7 +43,7 @@ struct ModelSpec {
     name: Option<String>,
     path: PathBuf,
     dtype: Option<Dtype>,
-    kv_dtype: Option<KvCacheDtype>,
+    kv_dtype: Option<KvDtype>,
     block_tokens: Option<u16>,
     other_names: Vec<String>,
     served: ModelFlags,
@@ -93,8 +93,8 @@ impl ModelArgs {
 
 impl ModelSpec {
     fn open(&self, defaults: &Flags) -> Result<(Served, Checkpoint)> {
-        let mut requirements = Requirements::default();
-        (requirements.overrides, requirements.context_tokens) = (self.overrides.clone(), self.served.tokens_max());
+        let requirements =
+            Requirements { overrides: self.overrides.clone(), context_tokens: self.served.tokens_max(), ..Requirements::default() };
         let path = Hub::from_env().requiring(requirements).resolve(&self.path, Files::All, &|line| info!("{line}"))?;
         let mut checkpoint = Checkpoint::open_with(&path, WeightFiles::Optional, &self.overrides)?;
         let context = self.served.context(checkpoint.config.max_positions).map_err(anyhow::Error::msg)?;
@@ -118,7 +118,6 @@ impl ModelSpec {
             warn!(model, setting, "this sampling default of the model is not supported, so requests do not get it");
         }
         let kv_dtype = self.kv_dtype.or(defaults.kv_dtype).unwrap_or(self.dtype.unwrap_or(defaults.dtype).into());
-        let kv_dtype = checkpoint.cache_as(kv_dtype);
         if let Some(reason) = checkpoint.text_absent() {
             warn!(model, reason, "only token-id prompts are served");
         }
@@ -187,7 +186,7 @@ mod tests {
     fn a_spec_has_a_name_a_path_and_options() {
         let spec: ModelSpec = "org/m=/models/a=b,block-tokens=32,dtype=f32,kv-dtype=fp8".parse().unwrap();
         assert_eq!((spec.name.as_deref(), spec.path.to_str()), (Some("org/m"), Some("/models/a=b")));
-        assert_eq!((spec.dtype, spec.kv_dtype, spec.block_tokens), (Some(Dtype::F32), Some(KvCacheDtype::Fp8), Some(32)));
+        assert_eq!((spec.dtype, spec.kv_dtype, spec.block_tokens), (Some(Dtype::F32), Some(KvDtype::Fp8), Some(32)));
         let spec: ModelSpec = "m=p,max-model-len=8K,chat-template={{ a }}".parse().unwrap();
         assert_eq!((spec.served.tokens_max(), spec.chat_template), (Some(8192), Some(ChatTemplateSource("{{ a }}".into()))));
     }

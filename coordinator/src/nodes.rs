@@ -4,7 +4,6 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use millrace_control::nodes::Nodes as Table;
-pub use millrace_control::nodes::Outbox;
 use tokio::sync::watch;
 
 use crate::orders::Orders;

@@ -3,12 +3,11 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use millrace_core::ids::{Epoch, NodeId};
-use millrace_core::message::{CacheOrder, CacheReport, CacheResult, CacheTask, Message};
+use millrace_control::nodes::Nodes;
+use millrace_types::ids::{Epoch, NodeId};
+use millrace_types::message::{CacheOrder, CacheReport, CacheResult, CacheTask, Frame};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
-
-use crate::nodes::Nodes;
 
 /// Orders in flight to all nodes; one more is refused with [`OrderError::Busy`].
 pub const ORDERS_MAX: usize = 4096;
@@ -52,7 +51,7 @@ impl Orders {
         wait: Duration,
     ) -> Result<CacheResult, OrderError> {
         let (id, receiver) = self.open(to)?;
-        let sent = nodes.send_to(to, Message::CacheOrder(CacheOrder { id, epoch: to.1, task }));
+        let sent = nodes.send_to(to, Frame::CacheOrder(CacheOrder { id, epoch: to.1, task }));
         let report = if sent { tokio::time::timeout(wait, receiver).await.ok().and_then(Result::ok) } else { None };
         self.inner.lock().1.remove(&id);
         match report {
@@ -94,7 +93,7 @@ mod tests {
     use std::sync::Arc;
     use std::time::Instant;
 
-    use millrace_core::message::{EvictCount, Load};
+    use millrace_types::message::{EvictCount, Frame, Load};
     use tokio::sync::mpsc;
 
     use super::*;
@@ -105,12 +104,12 @@ mod tests {
     #[tokio::test]
     async fn a_report_reaches_who_ordered_and_only_from_the_node_that_was_asked() {
         let (sender, mut sent) = mpsc::unbounded_channel();
-        let nodes = Arc::new(Nodes::default());
-        let link = nodes.attach(Instant::now(), "n", 1, Arc::new(move |message| sender.send(message).is_ok()));
+        let nodes = Arc::new(crate::nodes::Nodes::default());
+        let link = nodes.connect(Instant::now(), "n", 1, Arc::new(move |frame| sender.send(frame).is_ok()));
         nodes.heartbeat(Instant::now(), "n", link, NODE, Load::default());
         let asking = nodes.clone();
         let report = tokio::spawn(async move { asking.orders.give(&asking, NODE, CacheTask::Verify, WAIT).await });
-        let Some(Message::CacheOrder(order)) = sent.recv().await else { panic!("an order") };
+        let Some(Frame::CacheOrder(order)) = sent.recv().await else { panic!("an order") };
         let result = CacheResult::Evicted(EvictCount::default());
         let of = |node: NodeId, id| CacheReport { id, node, epoch: NODE.1, result: result.clone() };
         nodes.orders.reported(of(NodeId(4), order.id));

@@ -7,9 +7,9 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use millrace_core::ids::{BlockHash, Epoch, NodeId};
-use millrace_core::message::{CacheResult, CacheTask, PinCount};
 use millrace_net::shutdown::Shutdown;
+use millrace_types::ids::{BlockHash, Epoch, NodeId};
+use millrace_types::message::{CacheResult, CacheTask, PinCount};
 use tracing::{debug, warn};
 
 use crate::propose::Proposer;
@@ -66,7 +66,7 @@ fn due(proposer: &Proposer, told: &mut Told) -> Option<Due> {
     let version = cluster.policy().pins_version();
     // A cluster that never had a pin has nothing to say: every node starts without.
     let knows = |node: NodeId, epoch: Epoch| version == 0 || told.get(&node) == Some(&(epoch, version));
-    let late = |n: &&millrace_core::cluster::Node| n.state.alive() && !knows(n.node, n.epoch);
+    let late = |n: &&millrace_cluster::cluster::Node| n.state.alive() && !knows(n.node, n.epoch);
     let nodes: Vec<_> = cluster.nodes().filter(late).map(|n| (n.node, n.epoch)).collect();
     (!nodes.is_empty()).then(|| (version, cluster.policy().pinned_names(), nodes))
 }

@@ -3,13 +3,10 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use millrace_cluster::cluster::{self, Answer, Command, Entry};
 use millrace_control::drive::Proposed;
 use millrace_control::join;
-use millrace_core::cluster::{self, Answer, Command, Entry};
-use millrace_core::ids::ReplicaId;
-use millrace_core::kinds::TooNew;
-use millrace_core::version::Version;
-use millrace_net::negotiate;
+use millrace_types::ids::ReplicaId;
 
 use crate::nodes::Nodes;
 use crate::replicas::{CallError, Replicas};
@@ -54,7 +51,7 @@ impl NoAnswer {
         match self {
             Self::NoLeader | Self::Raft(ProposeError::NotLeader { .. } | ProposeError::Dropped) => true,
             Self::Forward(CallError::Unsent(_)) => true,
-            // A forwarded command's error travels as text, in every protocol version.
+            // A forwarded command's error travels as text.
             Self::Forward(CallError::Refused(text)) => {
                 text.starts_with("not the leader") || *text == ProposeError::Dropped.to_string()
             }
@@ -77,35 +74,18 @@ pub struct Proposer {
 impl Proposer {
     /// Puts a command into the log and gives the state machine's answer.
     pub async fn propose(&self, command: &Command) -> Result<Answer, NoAnswer> {
-        let bytes = self.cluster.read().encode_command(command);
-        self.submit(bytes).await
+        self.submit(command.encode()).await
     }
 
     /// [`Self::propose`] for any entry, with the outcome as the machines of `millrace_control::drive` take it.
     pub(crate) async fn propose_entry(&self, entry: Entry) -> Proposed {
-        let bytes = self.encode(&entry).map_err(|error| error.to_string())?;
-        self.submit(bytes).await.map_err(|error| error.to_string())
+        self.submit(entry.encode()).await.map_err(|error| error.to_string())
     }
 
     /// Puts an operator's change into the log. It waits out an election, so that the operator need not try again.
     pub(crate) async fn change(&self, entry: &Entry) -> Result<Answer, NoAnswer> {
-        let bytes = self.encode(entry).map_err(|error| NoAnswer::NotNow(error.to_string()))?;
+        let bytes = entry.encode();
         until_led(LEADER_WAIT_MAX, || self.submit(bytes.clone())).await
-    }
-
-    /// The bytes of an entry, if every coordinator can read them.
-    pub(crate) fn encode(&self, entry: &Entry) -> Result<Vec<u8>, TooNew> {
-        let members = self.member_versions();
-        self.cluster.read().encode_change(entry, members)
-    }
-
-    /// The newest protocol version of each voter and learner; `None` for one without a link.
-    pub(crate) fn member_versions(&self) -> Vec<Option<Version>> {
-        let status = self.raft.status();
-        let members = [&status.members.voters, &status.members.outgoing, &status.members.learners].into_iter().flatten();
-        let version =
-            |&id: &u64| if id == status.id { negotiate::version_max().ok() } else { self.replicas.version(ReplicaId(id)) };
-        members.map(version).collect()
     }
 
     async fn submit(&self, bytes: Vec<u8>) -> Result<Answer, NoAnswer> {
@@ -124,7 +104,6 @@ impl Proposer {
     /// Answers a command that the replica `from` passed on. A replica speaks of itself only for itself.
     pub async fn forwarded(&self, from: ReplicaId, bytes: Vec<u8>) -> Result<Vec<u8>, String> {
         let entry = Entry::decode(&bytes).map_err(|e| e.to_string())?;
-        self.encode(&entry).map_err(|e| e.to_string())?;
         let speaker = match &entry {
             Entry::Command(
                 Command::Enroll { replica, .. } | Command::Announce { replica, .. } | Command::Checksum { replica, .. },
@@ -136,7 +115,8 @@ impl Proposer {
         if speaker != from {
             return Err(format!("replica {from} speaks for another"));
         }
-        self.propose_here(&entry, bytes).await.map_err(|e| e.to_string())
+        // Encoded anew, so that only the current format enters the log.
+        self.propose_here(&entry, entry.encode()).await.map_err(|e| e.to_string())
     }
 
     async fn propose_here(&self, entry: &Entry, bytes: Vec<u8>) -> Result<Vec<u8>, NoAnswer> {
@@ -144,7 +124,7 @@ impl Proposer {
         let revoked = revocation::veto(&self.cluster.read(), command);
         let held = join::veto(&self.nodes, &self.cluster, Instant::now(), command).filter(|_| !revocation::is_begun_by(command));
         if let Some(answer) = revoked.or(held) {
-            return Ok(self.cluster.read().encode_answer(&answer));
+            return Ok(answer.encode());
         }
         match command {
             // What changes the members goes with a change of raft's, in one entry.

@@ -5,13 +5,12 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-use millrace_core::ids::ReplicaId;
-use millrace_core::message::Message;
-use millrace_core::version::Version;
+use millrace_types::ids::ReplicaId;
+use millrace_types::message::Frame;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::nodes::Outbox;
+use millrace_control::nodes::Outbox;
 
 /// Questions in flight to all replicas; one more is refused with [`CallError::Busy`].
 pub const CALLS_MAX: usize = 1024;
@@ -42,7 +41,7 @@ type Reply = Result<Vec<u8>, String>;
 #[derive(Default)]
 struct Inner {
     /// The newest last: it is the one that is written to.
-    links: BTreeMap<ReplicaId, Vec<(u64, Outbox, Version)>>,
+    links: BTreeMap<ReplicaId, Vec<(u64, Outbox)>>,
     calls: HashMap<u64, (ReplicaId, oneshot::Sender<Reply>)>,
     made: u64,
 }
@@ -54,7 +53,7 @@ pub struct Replicas {
 
 impl Replicas {
     /// A link to `id` is up, and is written to from now on. The number names this link for [`Replicas::detach`].
-    pub fn attach(&self, id: ReplicaId, version: Version, outbox: Outbox) -> u64 {
+    pub fn attach(&self, id: ReplicaId, outbox: Outbox) -> u64 {
         let mut inner = self.inner.lock();
         inner.made += 1;
         let link = inner.made;
@@ -62,7 +61,7 @@ impl Replicas {
         if links.len() >= LINKS_MAX {
             links.remove(0);
         }
-        links.push((link, outbox, version));
+        links.push((link, outbox));
         link
     }
 
@@ -97,29 +96,24 @@ impl Replicas {
         self.inner.lock().links.keys().copied().collect()
     }
 
-    /// The protocol version negotiated with `id`; `None` without a link.
-    pub fn version(&self, id: ReplicaId) -> Option<Version> {
-        self.inner.lock().links.get(&id)?.iter().map(|(.., version)| *version).min()
-    }
-
     /// Sends without waiting; `false` when there is no link or its queue is full.
-    pub fn send(&self, id: ReplicaId, message: Message) -> bool {
-        let outbox = self.inner.lock().links.get(&id).and_then(|links| links.last()).map(|(_, outbox, _)| outbox.clone());
+    pub fn send(&self, id: ReplicaId, message: Frame) -> bool {
+        let outbox = self.inner.lock().links.get(&id).and_then(|links| links.last()).map(|(_, outbox)| outbox.clone());
         outbox.is_some_and(|outbox| outbox(message))
     }
 
     /// Passes an encoded command to `id` and waits for the state machine's answer.
     pub async fn forward(&self, to: ReplicaId, command: Vec<u8>, wait: Duration) -> Result<Vec<u8>, CallError> {
-        self.call(to, wait, |id| Message::Forward { id, command }).await
+        self.call(to, wait, |id| Frame::Forward { id, command }).await
     }
 
     /// Asks `id` an admin query.
     pub async fn query(&self, to: ReplicaId, json: String, wait: Duration) -> Result<String, CallError> {
-        let answer = self.call(to, wait, |id| Message::Query { id, json }).await?;
+        let answer = self.call(to, wait, |id| Frame::Query { id, json }).await?;
         String::from_utf8(answer).map_err(|e| CallError::Refused(e.to_string()))
     }
 
-    async fn call(&self, to: ReplicaId, wait: Duration, message: impl FnOnce(u64) -> Message) -> Result<Vec<u8>, CallError> {
+    async fn call(&self, to: ReplicaId, wait: Duration, message: impl FnOnce(u64) -> Frame) -> Result<Vec<u8>, CallError> {
         let (id, receiver) = self.open_call(to)?;
         let reply = match self.send(to, message(id)) {
             true => tokio::time::timeout(wait, receiver).await,
@@ -173,10 +167,10 @@ mod tests {
 
     const TWO: ReplicaId = ReplicaId(2);
 
-    fn linked() -> (Arc<Replicas>, u64, mpsc::UnboundedReceiver<Message>) {
+    fn linked() -> (Arc<Replicas>, u64, mpsc::UnboundedReceiver<Frame>) {
         let (sender, receiver) = mpsc::unbounded_channel();
         let replicas = Arc::new(Replicas::default());
-        let link = replicas.attach(TWO, Version::MAX, Arc::new(move |message| sender.send(message).is_ok()));
+        let link = replicas.attach(TWO, Arc::new(move |message| sender.send(message).is_ok()));
         (replicas, link, receiver)
     }
 
@@ -185,7 +179,7 @@ mod tests {
         let (replicas, _, mut sent) = linked();
         let asking = replicas.clone();
         let answer = tokio::spawn(async move { asking.forward(TWO, vec![1], Duration::from_secs(60)).await });
-        let Some(Message::Forward { id, command }) = sent.recv().await else { panic!("a forward") };
+        let Some(Frame::Forward { id, command }) = sent.recv().await else { panic!("a forward") };
         assert_eq!(command, [1]);
         replicas.answered(ReplicaId(3), id, Ok(vec![9]));
         replicas.answered(TWO, id + 1, Ok(vec![8]));
@@ -200,7 +194,7 @@ mod tests {
         let asking = replicas.clone();
         let answer = tokio::spawn(async move { asking.query(TWO, "{}".into(), Duration::from_secs(60)).await });
         sent.recv().await.unwrap();
-        let older = replicas.attach(TWO, Version::MAX, Arc::new(|_| true));
+        let older = replicas.attach(TWO, Arc::new(|_| true));
         replicas.detach(TWO, older);
         replicas.detach(TWO, link + 100);
         assert!(replicas.holds(TWO, link), "another link's end is no news");

@@ -1,13 +1,13 @@
 //! Revoked node certificates in the replicated state, and their way to the endpoint that enforces them.
 //!
-//! A revocation is a record in the node list: a cordoned node that has left, with the address [`ADDRESS`]. Every release stores that,
-//! and none forgets a cordoned node by itself, so revoking needs no new format and keeps a rollback possible. The log's rules must be
-//! the same in all releases, so it is the leader that refuses to propose a join under such a name.
+//! A revocation is a record in the node list: a cordoned node that has left, with the address [`ADDRESS`]. The leader never forgets
+//! a cordoned node by itself, so the record stays. A stored log must replay to the same state, so the log's rules do not know of
+//! revocations: it is the leader that refuses to propose a join under such a name.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use millrace_core::cluster::{Answer, Cluster, Command, Node};
+use millrace_cluster::cluster::{Answer, Cluster, Command, Node};
 use millrace_net::endpoint::Endpoint;
 use millrace_net::shutdown::Shutdown;
 
@@ -58,8 +58,8 @@ pub(crate) fn enforce(cluster: SharedCluster, endpoint: Endpoint, shutdown: Shut
 #[cfg(test)]
 mod tests {
     use millrace_control::join::told;
-    use millrace_core::layout::{KvDtype, KvLayout, KvParts};
-    use millrace_core::message::{Join, Message, ModelIdentity, Role};
+    use millrace_types::layout::{KvDtype, KvLayout, KvParts};
+    use millrace_types::message::{Frame, Join, ModelIdentity, Role};
 
     use super::*;
 
@@ -76,9 +76,9 @@ mod tests {
         let mut cluster = Cluster::default();
         assert_eq!(veto(&cluster, &join("127.0.0.1:9")), None);
 
-        cluster.apply(1, &join(ADDRESS));
+        cluster.apply_entry(1, &join(ADDRESS).into());
         let answer = veto(&cluster, &join("127.0.0.1:9")).expect("the name is revoked");
         let reason = "the certificate of decode-1 is revoked".into();
-        assert_eq!(told(Ok(answer)), Message::JoinRefused { reason, retry: true });
+        assert_eq!(told(Ok(answer)), Frame::JoinRefused { reason, retry: true });
     }
 }

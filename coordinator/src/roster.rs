@@ -5,10 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use millrace_core::cluster::{Cluster, Estranged};
-use millrace_core::ids::ReplicaId;
-use millrace_core::message::{Hello, REPLICAS_TOLD_MAX, ReplicaAddress};
-use millrace_net::address::HostPort;
+use millrace_cluster::cluster::{Cluster, Estranged};
+use millrace_types::address::HostPort;
+use millrace_types::ids::ReplicaId;
+use millrace_types::message::{Hello, REPLICAS_TOLD_MAX, ReplicaAddress};
 use parking_lot::Mutex;
 
 use crate::config::ReplicaConfig;

@@ -8,16 +8,16 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use futures_util::future::OptionFuture;
 use millrace_api::key_file::KeyFile;
-use millrace_api::probes::HealthServer;
 use millrace_api::server::Server;
+use millrace_cluster::cluster::ReplicaInfo;
 use millrace_control::drive::NodeLinks;
 use millrace_control::models::Models;
-use millrace_core::cluster::ReplicaInfo;
-use millrace_core::message::Role;
 use millrace_net::endpoint::{Endpoint, EndpointConfig};
 use millrace_net::pki::Identity;
+use millrace_net::renew;
 use millrace_net::shutdown::Shutdown;
-use millrace_net::{negotiate, renew};
+use millrace_probes::HealthServer;
+use millrace_types::message::Role;
 use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::runtime::{Builder, Handle, Runtime};
@@ -27,10 +27,8 @@ use tracing::{info, warn};
 use crate::admin::Admin;
 use crate::app::App;
 use crate::auto_join;
-#[allow(deprecated)]
-pub use crate::compat::run;
 use crate::config::ReplicaConfig;
-use crate::deltas::{self, REPORTS_MAX};
+use crate::deltas;
 use crate::dispatch::Dispatcher;
 use crate::duties::{Duties, new_tenant_key};
 use crate::http;
@@ -45,6 +43,7 @@ use crate::revocation;
 use crate::roster::Roster;
 use crate::state::{Replicated, SharedCluster};
 use crate::ui::Ui;
+use millrace_control::deltas::REPORTS_MAX;
 use millrace_log::{self as raft, RaftConfig, RaftHandle};
 
 /// How long each part may take to stop.
@@ -92,13 +91,13 @@ impl Drop for RequestThreads {
 pub async fn serve(config: ReplicaConfig, shutdown: Shutdown) -> Result<()> {
     let health = HealthServer::bind(config.flags.server.health).await?;
     let server = Server::new(&config.flags.server, config.flags.exit_with_parent).await?;
-    let keys = OptionFuture::from(config.flags.api_key_file.as_deref().map(|path| KeyFile::load_as("--api-key-file", path)))
+    let keys = OptionFuture::from(config.flags.api_key_file.as_deref().map(|path| KeyFile::load("--api-key-file", path)))
         .await
         .transpose()?;
     let keys = keys.or_else(|| config.flags.require_api_key.then(KeyFile::empty));
     let notes = millrace_api::environment::check(keys.is_some(), config.flags.server.tls_cert.is_some())?;
-    notes.iter().for_each(|note| millrace_net::telemetry::tell(note));
-    let admin_keys = config.flags.admin_key_file.as_deref().map(|path| KeyFile::load_as("--admin-key-file", path));
+    notes.iter().for_each(|note| millrace_telemetry::tell(note));
+    let admin_keys = config.flags.admin_key_file.as_deref().map(|path| KeyFile::load("--admin-key-file", path));
     let admin_keys = OptionFuture::from(admin_keys).await.transpose()?;
 
     let opened = open(&config).await?;
@@ -181,7 +180,6 @@ fn start(
     let Opened { checkpoints, models, endpoint, listener, http, responses } = opened;
     let http = if config.flags.server.tls_cert.is_some() { format!("https://{http}") } else { http.to_string() };
     let (cluster, nodes, replicas) = (SharedCluster::default(), Arc::new(Nodes::default()), Arc::new(Replicas::default()));
-    negotiate::version_max().map_err(anyhow::Error::msg)?;
     let prefix_caching = !config.flags.api.defaults.no_enable_prefix_caching;
     let journal = Arc::new(Journal::new(CacheLog::new(cluster.clone(), &models, &checkpoints, prefix_caching)));
     if raft::is_vacant(&config.flags.dir).is_ok_and(|is_vacant| !is_vacant) {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use millrace_core::cluster::{Cluster, Entry};
+use millrace_cluster::cluster::{Cluster, Entry, LoggedEntry};
 use parking_lot::RwLock;
 
 use millrace_log::{EntryError, RestoreError, StateMachine};
@@ -35,13 +35,12 @@ impl StateMachine for Replicated {
     type State = Cluster;
 
     fn apply(&mut self, index: u64, command: &[u8]) -> Result<Vec<u8>, EntryError> {
-        let entry = Entry::decode(command).map_err(|error| EntryError(foreign(&error)))?;
-        if let (Some(journal), Entry::Evicted(eviction)) = (&self.journal, &entry) {
+        let logged = LoggedEntry::decode(command).map_err(|error| EntryError(foreign(&error)))?;
+        if let (Some(journal), Entry::Evicted(eviction)) = (&self.journal, &logged.entry) {
             journal.cache.deleted(&eviction.what);
         }
-        let mut cluster = self.cluster.write();
-        let answer = cluster.apply_entry(index, &entry);
-        Ok(cluster.encode_answer(&answer))
+        let answer = self.cluster.write().apply_logged(index, &logged);
+        Ok(answer.encode())
     }
 
     fn view(&self) -> Cluster {
@@ -70,8 +69,8 @@ fn foreign(error: &impl std::error::Error) -> String {
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::cluster::{self, Answer, Command};
-    use millrace_core::identity::TenantKey;
+    use millrace_cluster::cluster::{self, Answer, Command};
+    use millrace_types::identity::TenantKey;
 
     use super::*;
 
@@ -80,9 +79,9 @@ mod tests {
         let cluster = SharedCluster::default();
         let mut machine = Replicated::new(cluster.clone());
         let put = Command::PutTenant { name: "t".into(), key: TenantKey([3; 32]) };
-        let answer = cluster::decode_answer(&machine.apply(1, &cluster::encode(&put)).unwrap()).unwrap();
+        let answer = cluster::decode_answer(&machine.apply(1, &put.encode()).unwrap()).unwrap();
         assert_eq!(answer, Answer::Tenant(TenantKey([3; 32])));
-        let older = [&[1][..], &cluster::encode(&put)[1..]].concat();
+        let older = [&[1][..], &put.encode()[1..]].concat();
         let error = machine.apply(2, &older).unwrap_err().to_string();
         assert!(error.starts_with("format 1, ") && error.contains("start the version"), "{error}");
         let bytes = Replicated::encode(&machine.view());

@@ -7,12 +7,12 @@ use std::sync::Arc;
 use millrace_api::auth::{self, Caller};
 use millrace_api::key_file::KeyFile;
 
+use millrace_cluster::cluster::{ApiKeyDigest, Cluster, Limits, Policy, TenantSetting};
 use millrace_control::limits::Rates;
 use millrace_control::types::{KeyCheck, RequestSpec};
-use millrace_core::cluster::{ApiKeyDigest, Cluster, Limits, Policy, TenantSetting};
-use millrace_core::identity::{Owner, TenantKey};
-use millrace_core::ids::TokenId;
-use millrace_core::sampling::Sampling;
+use millrace_types::identity::{Owner, TenantKey};
+use millrace_types::ids::TokenId;
+use millrace_types::sampling::Sampling;
 
 /// One tenant, from its creation to its deletion.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -36,12 +36,12 @@ pub(crate) struct Client {
 
 /// The limits that a gateway's [`Allowance`](millrace_control::limits::Allowance) applies to a tenant.
 pub(crate) fn rates(cluster: &Cluster, tenant: &str, limits: Limits) -> Rates {
-    let mut rates = Rates::default();
-    rates.running_max = limits.running_max;
-    rates.prompt_tokens_per_minute = limits.prompt_tokens_per_minute;
-    rates.uncached_tokens_per_minute = cluster.tenant_setting(tenant, TenantSetting::UNCACHED_TOKENS_PER_MINUTE);
-    rates.is_cluster_wide = cluster.tenant_setting(tenant, TenantSetting::CLUSTER_LIMITS) != 0;
-    rates
+    Rates {
+        running_max: limits.running_max,
+        prompt_tokens_per_minute: limits.prompt_tokens_per_minute,
+        uncached_tokens_per_minute: cluster.tenant_setting(tenant, TenantSetting::UNCACHED_TOKENS_PER_MINUTE),
+        is_cluster_wide: cluster.tenant_setting(tenant, TenantSetting::CLUSTER_LIMITS) != 0,
+    }
 }
 
 impl TenantId {

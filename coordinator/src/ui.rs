@@ -9,14 +9,19 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
+use millrace_admin::report::ReportQuery;
+use millrace_admin::requests::RequestsQuery;
+use millrace_admin::usage::UsageQuery;
+use millrace_admin::{Error, ErrorKind};
 use millrace_api::error::ApiError;
 use millrace_api::key_file::KeyFile;
 use millrace_api::listen::Peer;
-use millrace_net::telemetry::trace::unix_ms;
+use millrace_telemetry::trace::unix_ms;
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use self::access::{Keys, Viewer};
-use crate::admin::{Admin, report, requests::Which, usage};
+use crate::admin::Admin;
 use crate::state::SharedCluster;
 
 /// Requests that the page lists.
@@ -98,59 +103,60 @@ async fn page(State(ui): State<Ui>, request: Request) -> Response {
 
 async fn state(State(ui): State<Ui>, request: Request) -> Result<Response, ApiError> {
     let tenant = ui.viewer(request)?.tenant();
-    let which = Which { tenant: tenant.clone(), limit: Some(REQUESTS_SHOWN), ..Which::default() };
+    let which = RequestsQuery { tenant: tenant.clone(), limit: Some(REQUESTS_SHOWN), ..RequestsQuery::default() };
     let (status, requests) = tokio::join!(ui.admin.status(), ui.admin.requests(&which));
-    let adapters = ui.admin.adapters_view(tenant.as_deref());
+    let adapters = ui.admin.list_adapters(tenant.as_deref()).unwrap_or_default().adapters;
     let requests = requests.map_err(refusal)?;
     let member_fields = [MEMBER_FIELDS, if tenant.is_none() { &["traffic"] } else { &[] }].concat();
     let state = json!({
         "now_ms": unix_ms(std::time::Instant::now()),
         "tenant": tenant,
-        "cluster": status["cluster"],
-        "quorum": status["quorum"],
-        "leader": status["leader"],
-        "models": pick(&status["models"], &["name", "takes_images"]),
+        "cluster": status.cluster,
+        "quorum": status.quorum,
+        "leader": status.leader,
+        "models": pick(&status.models, &["name", "takes_images"]),
         "adapters": pick(&adapters, &["name", "model", "tenant"]),
-        "members": pick(&status["members"], &member_fields),
-        "nodes": pick(&status["nodes"], NODE_FIELDS),
-        "zone_links": pick(&status["zone_links"], &["from", "to", "bytes_per_s", "rtt_us", "state"]),
+        "members": pick(&status.members, &member_fields),
+        "nodes": pick(&status.nodes, NODE_FIELDS),
+        "zone_links": pick(&status.zone_links, &["from", "to", "bytes_per_s", "rtt_us", "state"]),
         // The working set would reveal the usage of other tenants.
-        "sessions": if tenant.is_none() { &status["sessions"] } else { &Value::Null },
-        "requests": requests["requests"],
+        "sessions": if tenant.is_none() { Some(&status.sessions) } else { None },
+        "requests": requests.requests,
     });
     Ok(typed("application/json", Json(state)))
 }
 
 async fn history(State(ui): State<Ui>, request: Request) -> Result<Response, ApiError> {
-    let which = Which { tenant: ui.viewer(request)?.tenant(), limit: Some(0), history: true, ..Which::default() };
+    let which = RequestsQuery { tenant: ui.viewer(request)?.tenant(), limit: Some(0), history: true, ..RequestsQuery::default() };
     let answer = ui.admin.requests(&which).await.map_err(refusal)?;
-    Ok(typed("application/json", Json(json!({"now_ms": unix_ms(std::time::Instant::now()), "history": answer["history"]}))))
+    Ok(typed("application/json", Json(json!({"now_ms": unix_ms(std::time::Instant::now()), "history": answer.history}))))
 }
 
 async fn cache(State(ui): State<Ui>, request: Request) -> Result<Response, ApiError> {
     let period_s = request.uri().query().and_then(|query| query.strip_prefix("period_s=")).map(str::parse::<u64>);
     let period_s = period_s.transpose().map_err(|_| ApiError::invalid("period_s", "expected a whole number of seconds"))?;
     let period_ms = period_s.map(|seconds| seconds.saturating_mul(1000));
-    let which = report::Which { tenant: ui.viewer(request)?.tenant(), period_ms, ..report::Which::default() };
+    let which = ReportQuery { tenant: ui.viewer(request)?.tenant(), period_ms, ..ReportQuery::default() };
     Ok(typed("application/json", Json(ui.admin.cache_report(&which).await.map_err(refusal)?)))
 }
 
 async fn usage_by_day(State(ui): State<Ui>, request: Request) -> Result<Response, ApiError> {
     let by = ["day", "tenant"].map(String::from).into();
     let account = ui.viewer(request)?.tenant().map(|tenant| ui.admin.account_name(&tenant));
-    let which = usage::Which { account, by, ..usage::Which::default() };
+    let which = UsageQuery { account, by, ..UsageQuery::default() };
     Ok(typed("application/json", Json(ui.admin.usage_rows(&which).map_err(refusal)?)))
 }
 
 async fn request(State(ui): State<Ui>, Path(id): Path<String>, request: Request) -> Result<Response, ApiError> {
-    let which = Which { tenant: ui.viewer(request)?.tenant(), id: Some(id), ..Which::default() };
+    let which = RequestsQuery { tenant: ui.viewer(request)?.tenant(), id: Some(id), ..RequestsQuery::default() };
     Ok(typed("application/json", Json(ui.admin.requests(&which).await.map_err(refusal)?)))
 }
 
-fn refusal(reason: String) -> ApiError {
-    match reason.strip_prefix("not found: ") {
-        Some(what) => ApiError::new(StatusCode::NOT_FOUND, "request_not_found", format!("unknown {what}")),
-        None => ApiError::invalid(None, reason.trim_start_matches("usage: ")),
+fn refusal(error: Error) -> ApiError {
+    match error.kind {
+        ErrorKind::NotFound => ApiError::new(StatusCode::NOT_FOUND, "request_not_found", format!("unknown {}", error.message)),
+        ErrorKind::Usage => ApiError::invalid(None, error.message),
+        _ => ApiError::invalid(None, error.to_string()),
     }
 }
 
@@ -165,7 +171,8 @@ fn typed(content_type: &'static str, body: impl IntoResponse) -> Response {
 }
 
 /// A list of objects with only these fields.
-fn pick(objects: &Value, fields: &[&str]) -> Vec<Value> {
+fn pick(objects: &impl Serialize, fields: &[&str]) -> Vec<Value> {
+    let objects = serde_json::to_value(objects).unwrap_or_default();
     let of = |object: &Value| fields.iter().map(|field| (*field, object[field].clone())).collect();
     objects.as_array().into_iter().flatten().map(of).collect()
 }

@@ -1,7 +1,7 @@
 // Kernels over weights that stay quantised: a matmul for few rows, dequantisation for LibTorch's matmul, and FP8 activations for
 // `_scaled_mm`. Each reads eight neighbouring weights at a time, so a row has a multiple of eight.
 
-// As `PackedFormat` in quantized.rs, which also describes the bytes.
+// As `PackedFormat::number` in quantized.rs. That enum also describes the bytes.
 enum Format { FP8, INT4, MXFP4, NVFP4, Q8_0, Q4_0, Q4_1, Q5_0, Q5_1, Q4_K, Q5_K, Q6_K, IQ4_NL, IQ4_XS, LUT4 };
 #define FOR_FORMAT(format, call) \
     switch (format) { \

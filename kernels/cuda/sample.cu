@@ -15,7 +15,7 @@ struct SampleRow {
     u32 unused;
 };
 
-// `mix` and `uniform` of crates/core/src/sampling.rs.
+// `mix` and `uniform` of crates/scheduler/src/sampling.rs.
 __device__ __forceinline__ u64 mix(u64 word) {
     word = (word ^ (word >> 30)) * 0xbf58476d1ce4e5b9ull;
     word = (word ^ (word >> 27)) * 0x94d049bb133111ebull;

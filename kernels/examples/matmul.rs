@@ -5,7 +5,10 @@
 use std::error::Error;
 use std::time::Instant;
 
-use millrace_kernels::{BlockFormat, Format, GroupedSource, Into, Isa, Matrix, Packer, Precision, Products, Source};
+use millrace_ggml::GgmlType;
+use millrace_simd::isa::Isa;
+use millrace_simd::matrix::{Format, GroupedSource, Matrix, Packer, Source};
+use millrace_simd::product::{Into, Precision, Products};
 
 const WEIGHTS: usize = 192 << 20;
 /// Rows of activations, and how many rounds are timed for them.
@@ -41,16 +44,16 @@ fn matrices(packer: &Packer, columns: usize) -> Result<Vec<(&'static str, Matrix
     let (outputs, bytes) = (WEIGHTS.div_ceil(columns), vec![BYTE; 2 * (WEIGHTS + columns)]);
     let of_blocks = |(weights, block_bytes): (usize, usize)| &bytes[..outputs * columns / weights * block_bytes];
     let plain = |format: Format| packer.pack(columns, &[Source { format, bytes: of_blocks((32, format.block_bytes())) }]);
-    let blocks = |format: BlockFormat| packer.pack_blocks(columns, format, of_blocks(format.block_size()));
+    let blocks = |format: GgmlType| packer.pack_blocks(columns, format, of_blocks(format.block()));
     let groups = |size: usize| (0..columns).map(|column| (column / size) as u16).collect::<Vec<_>>();
     let (codes, scales) = (of_blocks((2, 1)), vec![0.25; outputs * columns / 32]);
     Ok(vec![
         ("MXFP4", packer.pack_grouped(&GroupedSource::mxfp4(codes, &scales, &groups(32)))?),
         ("INT4", packer.pack_grouped(&GroupedSource::int4(codes, &scales, &vec![8; scales.len()], &groups(32)))?),
         ("NVFP4", packer.pack_grouped(&GroupedSource::nvfp4(codes, of_blocks((16, 1)), &scales[..outputs], &groups(16)))?),
-        ("Q4_K", blocks(BlockFormat::Q4_K)?),
-        ("Q6_K", blocks(BlockFormat::Q6_K)?),
-        ("IQ4_XS", blocks(BlockFormat::IQ4_XS)?),
+        ("Q4_K", blocks(GgmlType::Q4_K)?),
+        ("Q6_K", blocks(GgmlType::Q6_K)?),
+        ("IQ4_XS", blocks(GgmlType::IQ4_XS)?),
         ("LUT4", packer.pack_lut(columns, [3; 16], of_blocks((256, 168)))?),
         ("Q8_0", plain(Format::Q8_0)?),
         ("bf16", plain(Format::for_bf16(Isa::best()))?),

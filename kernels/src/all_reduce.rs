@@ -15,8 +15,9 @@ use std::time::Duration;
 
 use rustix::thread::futex::{self, Flags, Timespec};
 
-use crate::piece::Piece;
-use crate::{elementwise, shared_file, team};
+use crate::shared_file;
+use millrace_simd::piece::Piece;
+use millrace_simd::{elementwise, team};
 
 /// Values of one round. A chunk stays in the L2 cache between its copy and its sum.
 const CHUNK: usize = 32 << 10;

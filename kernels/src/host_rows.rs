@@ -5,8 +5,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::piece::{Part, Piece};
 use crate::shared_file;
+use millrace_simd::piece::{Part, Piece};
 
 /// The page after the rows. Its first byte is 1 once they are filled.
 const TRAILER_BYTES: usize = 4096;

@@ -18,14 +18,14 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-pub use millrace_simd::slab::{CellRef, Place};
+use millrace_simd::slab::{CellRef, Place};
 use parking_lot::MappedRwLockWriteGuard;
 
 use self::pages::Pages;
 pub use self::pages::{SeizedCell, SharedCell};
 pub use self::shared::SharedSlab;
 pub(crate) use self::table::PageTable;
-use crate::piece::Piece;
+use millrace_simd::piece::Piece;
 
 /// Most cells of one slab.
 pub const SLAB_CELLS_MAX: usize = 1 << 31;

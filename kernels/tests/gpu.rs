@@ -1,6 +1,5 @@
 //! What launches the CUDA kernels, `cuda::Gpu`, on a driver that is compiled here (`cuda/driver.cpp`) and runs them on the processor: the order and the
 //! types of arguments, grids, addresses. What the kernels compute is tested in `cuda.rs`.
-#![allow(deprecated)]
 #![allow(clippy::unwrap_used, unsafe_code, reason = "a failed unwrap is a failed test; a driver is opened")]
 
 #[path = "cuda/compile.rs"]
@@ -11,10 +10,12 @@ mod shard;
 mod uploads;
 
 use libloading::os::unix::{Library, RTLD_GLOBAL, RTLD_NOW};
+use millrace_kernels::KvSlab;
 use millrace_kernels::cuda::{
-    Gpu, GpuError, OnDevice, Pool, Singles, Split, device_capability, device_memory, device_name, driver_version,
+    Gpu, GpuError, OnDevice, Pool, Scores, Singles, Split, device_capability, device_memory, device_name, driver_version,
 };
-use millrace_kernels::{DecodeShape, Element, KvSlab};
+use millrace_simd::attention::DecodeShape;
+use millrace_simd::element::Element;
 
 const SHAPE: DecodeShape =
     DecodeShape { heads: 4, kv_heads: 2, head_dim: 8, latent: None, block_tokens: 16, element: Element::F32, scale: 0.5 };
@@ -113,7 +114,7 @@ mod slow {
             parts: room(&mut parts),
             out: room(&mut out),
         };
-        gpu.attend(1, &singles).unwrap();
+        gpu.attend_with(1, &singles, Scores::default()).unwrap();
         assert_eq!(firsts(&out), [15.0, 15.0, 16.0, 16.0]);
 
         // Normed to ones, times the weights, turned by a right angle.

@@ -18,8 +18,6 @@ __all__ = ["CHECKOUT", "DATA", "Process", "client", "pressure", "reserve_port", 
 
 SMOLLM2 = Path.home() / ".cache/millrace/models/smollm2-135m-instruct"
 PROMPT = list(range(5, 45))
-# Usage raises the cluster version. With this environment, only a choice of weights does.
-WITHOUT_USAGE = {"MILLRACE_PROTOCOL_MAX": "6"}
 NODE = "--threads=1 --kv-blocks=256"
 
 

@@ -124,7 +124,6 @@ class Adapters(ClusterTest):
 
     def test_the_coordinators_copies_outlast_every_node(self):
         self.start(3)
-        # The first adapter raises the cluster version, which needs every coordinator.
         self.assertEqual(self.load(DATA / "lora/patterns", "other")[0], 200)
         self.cluster.stop("coordinator-3")
         self.cluster.wait("a leader", lambda: self.cluster.query("cluster status")["quorum"])

@@ -8,7 +8,6 @@ from common import (
     DATA,
     NODE,
     SMOLLM2,
-    WITHOUT_USAGE,
     ClusterTest,
     client,
     pressure,
@@ -68,13 +67,14 @@ class Files(ClusterTest):
             self.cluster.millctl(f"serve {self.tuned} --port=0 --host=127.0.0.1")
 
     def test_a_tokenizer_that_was_saved_anew_serves_and_another_template_is_refused(self):
-        self.cluster.start_coordinators(1, serving(self.base), WITHOUT_USAGE)
+        self.cluster.start_coordinators(1, serving(self.base))
         indented = self.copy("indented")
         update_json(indented / "tokenizer.json")
         self.cluster.start_node("decode-1", f"{serving(indented)} {NODE}")
         self.cluster.wait_until_ready()
         self.assertEqual(len(self.tokens()), 8)
-        self.assertEqual(self.cluster.query("cluster status")["cluster_version"], 3)
+        # Only a choice in the log gives a single set of weights a cause.
+        self.assertIsNone(self.cluster.query("cluster status")["models"][0]["loaded_weights"][0]["cause"])
 
         (self.tuned / "chat_template.jinja").write_text("{{ messages[0].content }}")
         refused = self.cluster.start_node("decode-2", f"{serving(self.tuned)} {NODE}")

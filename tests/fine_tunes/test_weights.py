@@ -7,7 +7,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from common import DATA, NODE, WITHOUT_USAGE, ClusterTest, client, pressure, reserve_port, serving, update_json
+from common import DATA, NODE, ClusterTest, client, pressure, reserve_port, serving, update_json
 
 
 class WeightsTest(ClusterTest):
@@ -36,9 +36,6 @@ class WeightsTest(ClusterTest):
 
     def is_ready(self, process):
         return client.fetch(f"{process.url('health')}/readyz")[0] == 200
-
-    def cluster_version(self):
-        return self.cluster.query("cluster status")["cluster_version"]
 
     def weights(self, state):
         loaded = self.cluster.query("cluster status")["models"][0]["loaded_weights"]
@@ -189,7 +186,6 @@ class Rollouts(WeightsTest):
         self.cluster.wait("/readyz", lambda: all(map(self.is_ready, self.cluster.named("prefill-new", "decode-new"))))
 
     def test_wrong_weights_are_not_ready_and_hold_no_request(self):
-        self.cluster.env.update(WITHOUT_USAGE)
         self.start(3, "decode-old", "decode-wrong", has_weights=True)
         wrong = self.cluster.processes["decode-wrong"]
         self.cluster.wait("a standby", lambda: "standing by" in client.fetch(f"{wrong.url('health')}/readyz")[1])
@@ -197,7 +193,7 @@ class Rollouts(WeightsTest):
         self.terminate("decode-old")
         self.cluster.wait("red probes", lambda: not any(map(self.is_ready, self.cluster.named("coordinator", "proxy"))))
         self.assertEqual(client.fetch(f"{self.gateways[0]}/v1/completions", {"prompt": [5]})[0], 503)
-        self.assertEqual(self.cluster_version(), 3)
+        self.assertEqual(self.weights("standby")["nodes"], ["decode-wrong"])
 
         self.cluster.millctl("model switch decode-wrong")
         self.cluster.wait_until_ready()

@@ -122,10 +122,15 @@ class Cluster:
     def spawn(self, name: str, words: Words, env: Environment | None = None, cwd: Path | None = None) -> Process:
         """Runs one of the programs, with `env` added to the cluster's. It does not wait."""
         program, *flags = split(words)
-        command = [*self.launcher(name), self.binaries / program, *flags, "--exit-with-parent"]
         if name in self.processes:
             raise ValueError(f"{name} runs already")
-        self.starters[name] = lambda: Process(command, {**self.env, **(env or {})}, cwd or self.cwd)
+
+        # A restart takes the cluster's programs and environment as they are then.
+        def start() -> Process:
+            command = [*self.launcher(name), self.binaries / program, *flags, "--exit-with-parent"]
+            return Process(command, {**self.env, **(env or {})}, cwd or self.cwd)
+
+        self.starters[name] = start
         self.processes[name] = self.starters[name]()
         return self.processes[name]
 

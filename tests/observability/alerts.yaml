@@ -247,6 +247,7 @@ tests:
     interval: 1m
     input_series:
       - {series: 'millrace_node_kv_cache_usage_ratio{job="millrace", node="decode-1"}', values: 0.99x40}
+      - {series: 'millrace_node_flex_kv_cache_usage_ratio{job="millrace", node="decode-1"}', values: 0x40}
     alert_rule_test:
       - eval_time: 29m
         alertname: MillraceKvCacheFull
@@ -257,11 +258,13 @@ tests:
     interval: 1m
     input_series:
       - {series: 'millrace_node_kv_cache_usage_ratio{job="millrace", node="decode-1"}', values: 0.9x40}
+      - {series: 'millrace_node_flex_kv_cache_usage_ratio{job="millrace", node="decode-1"}', values: 0x40}
     alert_rule_test: [{eval_time: 29m, alertname: MillraceKvCacheFull}]
   - name: MillracePreemptions fires
     interval: 1m
     input_series:
       - {series: 'millrace_node_preemptions_total{job="millrace", node="decode-1"}', values: 0+30x40}
+      - {series: 'millrace_node_flex_preemptions_total{job="millrace", node="decode-1"}', values: 0x40}
     alert_rule_test:
       - eval_time: 29m
         alertname: MillracePreemptions
@@ -272,6 +275,7 @@ tests:
     interval: 1m
     input_series:
       - {series: 'millrace_node_preemptions_total{job="millrace", node="decode-1"}', values: 0+1x40}
+      - {series: 'millrace_node_flex_preemptions_total{job="millrace", node="decode-1"}', values: 0x40}
     alert_rule_test: [{eval_time: 29m, alertname: MillracePreemptions}]
   - name: Flex work pages nobody
     interval: 1m

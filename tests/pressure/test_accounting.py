@@ -103,10 +103,8 @@ class Accounting(ClusterTest):
         self.assertEqual(self.usage("tenant"), {"acme": expected})
 
     def test_a_killed_gateway_has_saved_its_usage_and_counts_it_once(self):
-        # Below cluster version 7, no report can come before the kill.
-        self.cluster.env["MILLRACE_PROTOCOL_MAX"] = "6"
+        # The kill comes long before the first periodic report.
         self.start()
-        del self.cluster.env["MILLRACE_PROTOCOL_MAX"]
         key = self.create("acme")
         expected = chat(self.gateways[0], key, pressure.chat(1, 300, 4))
         saved = self.cluster.folder / "coordinator-1/unreported-usage"

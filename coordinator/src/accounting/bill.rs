@@ -6,8 +6,8 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 
+use millrace_cluster::cluster::usage::{Account, Amounts, Quantity};
 use millrace_control::types::Usage;
-use millrace_core::cluster::usage::{Account, Amounts, Quantity};
 use parking_lot::Mutex;
 
 use super::{Accounting, Row};

@@ -6,9 +6,8 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
-use millrace_core::cluster::usage::Report;
-use millrace_core::cluster::{Cluster, Entry};
-use millrace_core::version::Version;
+use millrace_cluster::cluster::Entry;
+use millrace_cluster::cluster::usage::Report;
 
 pub(super) const FILE: &str = "unreported-usage";
 
@@ -39,7 +38,7 @@ pub(super) fn write(file: &Path, reports: &[Report]) -> Result<()> {
     let new = file.with_extension("new");
     let mut out = fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
     for report in reports {
-        let entry = Cluster::new().encode_change(&Entry::Usage(report.clone()), [Some(Version::MAX)])?;
+        let entry = Entry::Usage(report.clone()).encode();
         out.write_all(&(entry.len() as u32).to_le_bytes())?;
         out.write_all(&entry)?;
     }
@@ -55,7 +54,7 @@ pub(super) fn set_aside(file: &Path) {
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::cluster::usage::{Account, Amounts};
+    use millrace_cluster::cluster::usage::{Account, Amounts};
 
     use super::*;
 
@@ -63,9 +62,8 @@ mod tests {
     fn reports_come_back_whole_or_not_at_all() {
         let scratch = tempfile::tempdir().unwrap();
         let file = scratch.path().join(FILE);
-        let mut report = Report::default();
-        report.rows.push((Account::new("acme", "01ab23cd", "m", true), Amounts::default()));
-        let reports = [report, Report::default()];
+        let rows = vec![(Account::new("acme", "01ab23cd", "m", true), Amounts::default())];
+        let reports = [Report { rows, ..Report::default() }, Report::default()];
         write(&file, &reports).unwrap();
         assert_eq!(read(&file).unwrap(), reports);
 

@@ -1,14 +1,13 @@
 //! One log line for each change through the admin API: who asked for what, and the result. It has no key and no prompt.
 
+use millrace_admin::adapters::AdapterRequest;
+use millrace_admin::cache::CacheRequest;
+use millrace_admin::config::ConfigRequest;
+use millrace_admin::members::MembersOp;
+use millrace_admin::snapshot::SnapshotRequest;
+use millrace_admin::tenants::TenantRequest;
+use millrace_admin::{Error, Request};
 use serde_json::{Map, Value};
-
-use super::Query;
-use super::cache::CacheQuery;
-use super::config::ConfigQuery;
-use super::lora::LoraQuery;
-use super::members::MembersOp;
-use super::snapshot::SnapshotQuery;
-use super::tenants::TenantQuery;
 
 /// The fields of a query that hold a prompt.
 const PROMPT_FIELDS: [&str; 3] = ["tokens", "text", "messages"];
@@ -16,43 +15,38 @@ const PROMPT_FIELDS: [&str; 3] = ["tokens", "text", "messages"];
 const DIGEST_DIGITS: usize = 8;
 const DETAILS_CHARS_MAX: usize = 2048;
 
-impl Query {
-    /// Whether it changes the cluster. A snapshot counts too, because it has the tenants' secrets.
-    pub(super) fn is_audited(&self) -> bool {
-        match self {
-            Self::SetState { .. } | Self::Forget { .. } | Self::Revoke { .. } | Self::Unrevoke { .. } => true,
-            Self::SwitchWeights(_) | Self::LiftQuarantine { .. } => true,
-            Self::Members { op, .. } => !matches!(op, MembersOp::DryRun { .. }),
-            Self::Tenants(TenantQuery::Responses { unused_for_s, .. }) => unused_for_s.is_some(),
-            Self::Tenants(query) => !matches!(query, TenantQuery::List | TenantQuery::Show { .. } | TenantQuery::Keys { .. }),
-            Self::Lora(query) => !matches!(query, LoraQuery::List { .. }),
-            Self::Config(query) => matches!(query, ConfigQuery::Set { dry_run: false, .. }),
-            Self::Cache(CacheQuery::Evict { dry_run, .. }) => !dry_run,
-            Self::Cache(query) => matches!(query, CacheQuery::Pin { .. } | CacheQuery::Unpin { .. }),
-            Self::Snapshot(query) => matches!(query, SnapshotQuery::Open),
+/// Whether a request changes the cluster. A snapshot counts too, because it has the tenants' secrets.
+pub(super) fn is_audited(request: &Request) -> bool {
+    match request {
+        Request::SetState { .. } | Request::Forget { .. } | Request::Revoke { .. } | Request::Unrevoke { .. } => true,
+        Request::SwitchWeights { .. } | Request::LiftQuarantine { .. } => true,
+        Request::Members { op, .. } => !matches!(op, MembersOp::DryRun { .. }),
+        Request::Tenants(TenantRequest::Responses { unused_for_s, .. }) => unused_for_s.is_some(),
+        Request::Tenants(op) => !matches!(op, TenantRequest::List | TenantRequest::Show { .. } | TenantRequest::Keys { .. }),
+        Request::Lora(op) => !matches!(op, AdapterRequest::List { .. }),
+        Request::Config(op) => matches!(op, ConfigRequest::Set { dry_run: false, .. }),
+        Request::Cache(CacheRequest::Evict { dry_run, .. }) => !dry_run,
+        Request::Cache(op) => matches!(op, CacheRequest::Pin { .. } | CacheRequest::Unpin { .. }),
+        Request::Snapshot(op) => matches!(op, SnapshotRequest::Open),
 
-            // No wildcard, so that a new query has to take a side.
-            Self::Status | Self::Member | Self::MembersList | Self::Revoked | Self::AcceptsModel { .. } => false,
-            Self::CacheLookup(_) | Self::CacheLookupRequest(_) | Self::CacheReport(_) | Self::CacheReuses(_) => false,
-            Self::CacheStat { .. } | Self::Trace(_) | Self::PromptHistory { .. } | Self::Prompts { .. } | Self::Prompt { .. } => {
-                false
-            }
-            Self::RouteExplain(_) | Self::RouteExplainRequest(_) | Self::RouteDecisions(_) | Self::Requests(_) => false,
-            Self::Quarantine { .. } | Self::Probe(_) | Self::Probed(_) => false,
-            Self::Usage(_) | Self::ReportUsage | Self::LimitsSpent(_) => false,
-        }
+        // No wildcard, so that a new request has to take a side.
+        Request::Status | Request::Member | Request::MembersList | Request::Revoked => false,
+        Request::CacheLookup(_) | Request::CacheLookupRequest(_) | Request::CacheReport(_) | Request::CacheStat { .. } => false,
+        Request::RouteExplain(_) | Request::RouteExplainRequest(_) | Request::RouteDecisions(_) | Request::Requests(_) => false,
+        Request::Trace(_) | Request::Probe(_) | Request::Probed(_) | Request::Usage(_) => false,
     }
 }
 
-/// Logs the result of a change. `query` is its JSON, with the fields `q` and perhaps `op`.
-pub(crate) fn log<T>(by: &str, query: Value, result: &Result<T, String>) {
-    let (change, details) = describe(query);
-    let result = result.as_ref().map_or_else(String::as_str, |_| "ok");
+/// Logs a change, with its error if it has failed.
+pub(crate) fn log(by: &str, request: &Request, error: Option<&Error>) {
+    let (change, details) = describe(request);
+    let result = error.map_or_else(|| "ok".to_owned(), Error::to_string);
     tracing::info!(target: "coordinator::audit", by, change, details, result, "admin change");
 }
 
-fn describe(query: Value) -> (String, String) {
-    let mut fields = if let Value::Object(fields) = query { fields } else { Map::new() };
+/// The request's name, and its fields as JSON.
+fn describe(request: &Request) -> (String, String) {
+    let mut fields = serde_json::from_str::<Map<String, Value>>(&request.encode(false)).unwrap_or_default();
     let words = Vec::from_iter(["q", "op"].iter().filter_map(|name| Some(fields.remove(*name)?.as_str()?.to_owned())));
 
     fields.retain(|_, value| !value.is_null());
@@ -68,15 +62,17 @@ fn describe(query: Value) -> (String, String) {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use millrace_admin::prompt::Prompt;
 
     use super::*;
 
     #[test]
     fn a_line_has_no_prompt_and_no_whole_digest() {
-        let pin = json!({"q": "cache", "op": "pin", "text": "a secret", "label": null});
-        assert_eq!(describe(pin), ("cache pin".into(), r#"{"text":"(omitted)"}"#.into()));
-        let key = json!({"q": "tenants", "op": "rotate_key", "api_key": "ab".repeat(32)});
-        assert_eq!(describe(key).1, r#"{"api_key":"abababab"}"#);
+        let prompt = Prompt { text: Some("a secret".into()), ..Prompt::default() };
+        let pin = Request::Cache(CacheRequest::Pin { prompt, label: None, ttl_s: None });
+        assert_eq!(describe(&pin), ("cache pin".into(), r#"{"text":"(omitted)"}"#.into()));
+
+        let key = Request::Tenants(TenantRequest::RotateKey { name: "acme".into(), api_key: "ab".repeat(32), keep: false });
+        assert!(describe(&key).1.contains(r#""api_key":"abababab""#));
     }
 }

@@ -4,15 +4,17 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use millrace_admin::cache::{CacheRequest, Comparison, Evicted, NodeEviction, NodeVerification, Prefix, TopPrefixes, Verification};
+use millrace_admin::pins::{Holding, Pin, PinList, Pinned, Unpinned};
+use millrace_admin::prompt::Prompt;
+use millrace_admin::{Error, Request};
+use millrace_cluster::cluster::{Entry, Eviction, PolicyAnswer, PolicyCommand};
 use millrace_control::models::Served;
-use millrace_core::cluster::{Entry, Eviction, PolicyAnswer, PolicyCommand};
-use millrace_core::ids::{BlockHash, Epoch, NodeId};
-use millrace_core::message::{CacheResult, CacheTask, Evict, EvictCount, Verified};
-use serde::Deserialize;
-use serde_json::{Value, json};
+use millrace_control::types::DEFAULT_TENANT;
+use millrace_types::ids::{BlockHash, Epoch, NodeId};
+use millrace_types::message::{CacheResult, CacheTask, Evict, EvictCount, Verified};
 
-use super::{Admin, Text};
-use crate::dispatch::DEFAULT_TENANT;
+use super::{Admin, encode};
 use crate::orders::OrderError;
 
 /// How long a node may take to drop blocks.
@@ -26,100 +28,62 @@ const COMPARE_PAUSE: Duration = Duration::from_millis(50);
 /// Prefixes that one replica names.
 const PREFIXES_MAX: usize = 256;
 
-/// A question or change. Its JSON has `"op"`: the variant in snake case.
-#[derive(Debug, Deserialize)]
-#[serde(tag = "op", rename_all = "snake_case")]
-pub(super) enum CacheQuery {
-    Pin {
-        #[serde(flatten)]
-        text: Text,
-        label: Option<String>,
-        ttl_s: Option<u64>,
-    },
-    Unpin {
-        pin: u64,
-    },
-    Pins {
-        model: Option<String>,
-    },
-    Evict {
-        #[serde(flatten)]
-        text: Text,
-        #[serde(default)]
-        all: bool,
-        node: Option<String>,
-        #[serde(default)]
-        dry_run: bool,
-    },
-    Verify {
-        model: Option<String>,
-        node: Option<String>,
-    },
-    TopPrefixes {
-        model: Option<String>,
-        limit: Option<usize>,
-        /// Only what this replica was asked for.
-        #[serde(default)]
-        own: bool,
-    },
-}
-
 /// A node that is ordered: its name, number and incarnation.
 type Target = (String, (NodeId, Epoch));
 
 impl Admin {
-    pub(super) async fn cache(&self, query: CacheQuery) -> Result<Value, String> {
-        match query {
-            CacheQuery::Pin { text, label, ttl_s } => self.pin(&text, label, ttl_s).await,
-            CacheQuery::Unpin { pin } => {
+    pub(super) async fn cache(&self, request: CacheRequest) -> Result<String, Error> {
+        Ok(match request {
+            CacheRequest::Pin { prompt, label, ttl_s } => encode(&self.pin(&prompt, label, ttl_s).await?),
+            CacheRequest::Unpin { pin } => {
                 self.change(PolicyCommand::Unpin { pin }).await?;
-                Ok(json!({"pin": pin, "pinned": false}))
+                encode(&Unpinned { pin, pinned: false })
             }
-            CacheQuery::Pins { model } => self.pins(model.as_deref()),
-            CacheQuery::Evict { text, all, node, dry_run } => {
-                let what = self.evicted(&text, all)?;
-                let mut answer = self.evict_on(node.as_deref(), text.model.as_deref(), what, dry_run).await?;
-                answer["dry_run"] = json!(dry_run);
-                Ok(answer)
+            CacheRequest::Pins { model } => encode(&self.pins(model.as_deref())?),
+            CacheRequest::Evict { prompt, all, node, dry_run } => {
+                let what = self.evicted(&prompt, all)?;
+                encode(&self.evict_on(node.as_deref(), prompt.model.as_deref(), what, dry_run).await?)
             }
-            CacheQuery::Verify { node, model } => self.verify(node.as_deref(), model.as_deref()).await,
-            CacheQuery::TopPrefixes { model, limit, own } => self.top_prefixes(model.as_deref(), limit.unwrap_or(20), own).await,
-        }
+            CacheRequest::Verify { node, model } => encode(&self.verify(node.as_deref(), model.as_deref()).await?),
+            CacheRequest::TopPrefixes { model, limit, own } => {
+                encode(&self.top_prefixes(model.as_deref(), limit.unwrap_or(20), own).await?)
+            }
+        })
     }
 
-    fn names(&self, text: &Text) -> Result<Vec<BlockHash>, String> {
+    fn names(&self, text: &Prompt) -> Result<Vec<BlockHash>, Error> {
         let (tenant, tokens) = self.prompt(text)?;
-        self.bound(text.model.as_deref())?.block_names(tenant, &tokens).map_err(|e| e.to_string())
+        self.bound(text.model.as_deref())?.block_names(tenant, &tokens).map_err(Error::failed)
     }
 
-    async fn pin(&self, text: &Text, label: Option<String>, ttl_s: Option<u64>) -> Result<Value, String> {
+    async fn pin(&self, text: &Prompt, label: Option<String>, ttl_s: Option<u64>) -> Result<Pinned, Error> {
         let (names, tenant) = (self.names(text)?, text.tenant.clone().unwrap_or_else(|| DEFAULT_TENANT.into()));
         let blocks = names.len();
         let ttl_us = ttl_s.map(|ttl| ttl.saturating_mul(1_000_000));
         let label = label.unwrap_or_default();
         match self.change(PolicyCommand::Pin { tenant: tenant.clone(), label, names: names.clone(), ttl_us }).await? {
-            PolicyAnswer::Pinned { pin } => {
-                Ok(json!({"pin": pin, "pinned": true, "tenant": tenant, "blocks": blocks, "nodes": self.held(&names)}))
-            }
-            other => Err(format!("unexpected response {other:?}")),
+            PolicyAnswer::Pinned { pin } => Ok(Pinned { pin, pinned: true, tenant, blocks, nodes: self.held(&names) }),
+            other => Err(Error::failed(format!("unexpected response {other:?}"))),
         }
     }
 
-    fn pins(&self, model: Option<&str>) -> Result<Value, String> {
+    fn pins(&self, model: Option<&str>) -> Result<PinList, Error> {
         self.check_filter(model)?;
         let cluster = self.proposer.cluster.read();
         let now_us = cluster.now_us();
         let pins: Vec<_> = cluster.policy().pins().map(|(id, pin)| (id, pin.clone())).collect();
         drop(cluster);
-        let pins = pins.into_iter().map(|(id, pin)| {
-            let ends_in_s = pin.until_us.map(|until| until.saturating_sub(now_us).div_ceil(1_000_000));
-            json!({
-                "pin": id, "tenant": pin.tenant, "label": pin.label, "blocks": pin.names.len(), "ends_in_s": ends_in_s,
-                "model": self.model_holding(&pin.names), "nodes": self.held(&pin.names),
-            })
+        let pins = pins.into_iter().map(|(id, pin)| Pin {
+            pin: id,
+            blocks: pin.names.len(),
+            ends_in_s: pin.until_us.map(|until| until.saturating_sub(now_us).div_ceil(1_000_000)),
+            model: self.model_holding(&pin.names),
+            nodes: self.held(&pin.names),
+            tenant: pin.tenant,
+            label: pin.label,
         });
-        let pins = pins.filter(|pin| model.is_none_or(|model| pin["model"].is_null() || pin["model"] == model));
-        Ok(json!({"pins": pins.collect::<Vec<_>>()}))
+        let may_be_of_model = |pin: &Pin| model.zip(pin.model.as_deref()).is_none_or(|(wanted, own)| wanted == own);
+        Ok(PinList { pins: pins.filter(may_be_of_model).collect() })
     }
 
     /// The log keeps only a pin's block hashes, so its model is known while a node holds the first block.
@@ -130,27 +94,27 @@ impl Admin {
     }
 
     /// Which nodes hold how many of these leading blocks, by the index.
-    fn held(&self, names: &[BlockHash]) -> Vec<Value> {
+    fn held(&self, names: &[BlockHash]) -> Vec<Holding> {
         let cluster = self.proposer.cluster.read();
         let held = cluster.holders().prefix_lengths(names).into_iter().filter(|(_, blocks)| *blocks > 0);
-        held.map(|(node, blocks)| json!({"name": cluster.node(node).map(|n| n.name.clone()), "blocks": blocks})).collect()
+        held.map(|(node, blocks)| Holding { name: cluster.node(node).map(|n| n.name.clone()), blocks }).collect()
     }
 
-    fn evicted(&self, text: &Text, all: bool) -> Result<Evict, String> {
+    fn evicted(&self, text: &Prompt, all: bool) -> Result<Evict, Error> {
         let prompt = text.tokens.is_some() || text.text.is_some() || text.messages.is_some();
         match (&text.tenant, prompt, all) {
             (None, false, true) => Ok(Evict::All),
             (Some(tenant), false, false) => {
                 let key = self.proposer.cluster.read().tenant(tenant).copied();
-                key.map(|key| Evict::Owner(key.owner())).ok_or_else(|| format!("not found: tenant {tenant:?}"))
+                key.map(|key| Evict::Owner(key.owner())).ok_or_else(|| Error::not_found(format!("tenant {tenant:?}")))
             }
             (_, true, false) => Ok(Evict::Prompt(self.names(text)?)),
-            _ => Err("usage: what to evict: a prompt, a tenant, or all".into()),
+            _ => Err(Error::usage("what to evict: a prompt, a tenant, or all")),
         }
     }
 
     /// The live nodes, or the one that is named.
-    fn targets(&self, only: Option<&str>, model: Option<&str>) -> Result<Vec<Target>, String> {
+    fn targets(&self, only: Option<&str>, model: Option<&str>) -> Result<Vec<Target>, Error> {
         self.check_filter(model)?;
         let cluster = self.proposer.cluster.read();
         let wanted = |name: &str| only.is_none_or(|only| only == name);
@@ -159,7 +123,7 @@ impl Admin {
         match only.filter(|_| targets.is_empty()) {
             Some(name) => {
                 let of = model.map_or_else(String::new, |model| format!(" of model {model:?}"));
-                Err(format!("not found: no live node {name:?}{of}"))
+                Err(Error::not_found(format!("no live node {name:?}{of}")))
             }
             None => Ok(targets),
         }
@@ -178,119 +142,131 @@ impl Admin {
         model: Option<&str>,
         what: Evict,
         dry_run: bool,
-    ) -> Result<Value, String> {
+    ) -> Result<Evicted, Error> {
         let orders = self.targets(only, model)?.into_iter().map(|(name, who)| {
             let task = CacheTask::Evict { what: what.clone(), dry_run };
             async move { (name, who.1, self.order(who, task, EVICT_WAIT_MAX).await) }
         });
-        let (mut dropped, mut obeyed) = (0, Vec::new());
-        let said = join_all(orders).await.into_iter().map(|(name, epoch, result)| match result {
-            Ok(CacheResult::Evicted(EvictCount { dropped: here, kept, pinned })) => {
-                dropped += u64::from(here);
-                obeyed.push(epoch);
-                json!({"name": name, "dropped": here, "kept": kept, "pinned": pinned})
+        let mut evicted = Evicted { dry_run, ..Evicted::default() };
+        let mut obeyed = Vec::new();
+        for (name, epoch, result) in join_all(orders).await {
+            let mut node = NodeEviction { name, ..NodeEviction::default() };
+            match result {
+                Ok(CacheResult::Evicted(EvictCount { dropped, kept, pinned })) => {
+                    evicted.dropped += u64::from(dropped);
+                    obeyed.push(epoch);
+                    node = NodeEviction { dropped: Some(dropped), kept: Some(kept), pinned: Some(pinned), ..node };
+                }
+                Ok(other) => node.error = Some(format!("unexpected report {other:?}")),
+                Err(error) => node.error = Some(error.to_string()),
             }
-            Ok(other) => json!({"name": name, "error": format!("unexpected report {other:?}")}),
-            Err(error) => json!({"name": name, "error": error.to_string()}),
-        });
-        let nodes: Vec<Value> = said.collect();
-        let mut answer = json!({"dropped": dropped, "nodes": nodes});
-        if only.is_none()
-            && !dry_run
-            && let Err(reason) = self.change_by(&Entry::Evicted(Eviction::new(what, model.map(str::to_owned), obeyed))).await
-        {
-            answer["not_recorded"] = json!(reason);
+            evicted.nodes.push(node);
         }
-        Ok(answer)
+
+        if only.is_none() && !dry_run {
+            let entry = Entry::Evicted(Eviction::new(what, model.map(str::to_owned), obeyed));
+            evicted.not_recorded = self.change_by(&entry).await.err().map(|error| error.to_string());
+        }
+        Ok(evicted)
     }
 
-    async fn verify(&self, only: Option<&str>, model: Option<&str>) -> Result<Value, String> {
-        let looks = self.targets(only, model)?.into_iter().map(|(name, who)| async move { (self.verify_one(who).await, name) });
-        let mut clean = true;
-        let said = join_all(looks).await.into_iter().map(|(result, name)| {
-            let mut said = result.unwrap_or_else(|error| json!({"error": error.to_string(), "clean": false}));
-            clean &= said["clean"] == true;
-            said["name"] = json!(name);
-            said
+    async fn verify(&self, only: Option<&str>, model: Option<&str>) -> Result<Verification, Error> {
+        let looks = self.targets(only, model)?.into_iter().map(|(name, who)| async move {
+            match self.verify_one(who).await {
+                Ok(found) => NodeVerification { name, ..found },
+                Err(error) => {
+                    NodeVerification { name, clean: false, error: Some(error.to_string()), ..NodeVerification::default() }
+                }
+            }
         });
-        let nodes: Vec<Value> = said.collect();
-        Ok(json!({"clean": clean, "nodes": nodes}))
+        let nodes = join_all(looks).await;
+        Ok(Verification { clean: nodes.iter().all(|node| node.clean), nodes })
     }
 
-    async fn verify_one(&self, who: (NodeId, Epoch)) -> Result<Value, OrderError> {
+    /// All but the node's name.
+    async fn verify_one(&self, who: (NodeId, Epoch)) -> Result<NodeVerification, OrderError> {
         let CacheResult::Verified(found) = self.order(who, CacheTask::Verify, VERIFY_WAIT_MAX).await? else {
             return Err(OrderError::Refused);
         };
         let names = self.compare(who.0, &found).await;
-        let damaged: Vec<String> = found.damaged_names.iter().map(ToString::to_string).collect();
-        Ok(json!({
-            "names": names, "clean": names != "differ" && found.damaged == 0, "blocks": found.blocks, "sound": found.sound,
-            "recorded": found.recorded, "busy": found.busy, "damaged": found.damaged, "damaged_names": damaged,
-        }))
+        Ok(NodeVerification {
+            clean: names != Comparison::Differ && found.damaged == 0,
+            names: Some(names),
+            blocks: Some(found.blocks),
+            sound: Some(found.sound),
+            recorded: Some(found.recorded),
+            busy: Some(found.busy),
+            damaged: Some(found.damaged),
+            damaged_names: Some(found.damaged_names.iter().map(ToString::to_string).collect()),
+            ..NodeVerification::default()
+        })
     }
 
-    /// Whether the index knows the names that the node has: `equal`, `differ`, or `moving` when they never stood still together.
-    async fn compare(&self, node: NodeId, found: &Verified) -> &'static str {
-        let Some(settled) = found.settled_seq else { return "moving" };
+    /// Whether the index knows the names that the node has.
+    async fn compare(&self, node: NodeId, found: &Verified) -> Comparison {
+        let Some(settled) = found.settled_seq else { return Comparison::Moving };
         for _ in 0..COMPARISONS_MAX {
-            let Some(tally) = self.proposer.cluster.read().holders().tally(node) else { return "moving" };
+            let Some(tally) = self.proposer.cluster.read().holders().tally(node) else { return Comparison::Moving };
             if tally.refused > 0 || tally.seq > settled {
-                return "moving";
+                return Comparison::Moving;
             }
             if tally.seq == settled {
                 let same = (tally.blocks, tally.digest) == (found.blocks, found.names_digest);
-                return if same { "equal" } else { "differ" };
+                return if same { Comparison::Equal } else { Comparison::Differ };
             }
             tokio::time::sleep(COMPARE_PAUSE).await;
         }
-        "moving"
+        Comparison::Moving
     }
 
-    async fn top_prefixes(&self, model: Option<&str>, limit: usize, own: bool) -> Result<Value, String> {
+    async fn top_prefixes(&self, model: Option<&str>, limit: usize, own: bool) -> Result<TopPrefixes, Error> {
         let models = self.models().iter().filter(|served| model.is_none_or(|model| served.name() == model));
         let mut all = vec![models.flat_map(|served| self.asked_here(served)).collect()];
         if !own {
             self.check_filter(model)?;
-            let query = json!({"q": "cache", "op": "top_prefixes", "own": true, "limit": PREFIXES_MAX, "model": model});
-            for answer in self.ask_others(query).await.into_iter().filter_map(|(_, answer)| answer) {
-                all.push(answer["prefixes"].as_array().cloned().unwrap_or_default());
-            }
+            let request = CacheRequest::TopPrefixes { model: model.map(str::to_owned), limit: Some(PREFIXES_MAX), own: true };
+            let answers = self.ask_others::<TopPrefixes>(Request::Cache(request).encode(false)).await;
+            all.extend(answers.into_iter().filter_map(|(_, answer)| Some(answer?.prefixes)));
         }
         let (gateways, mut prefixes) = (all.len(), sum(all));
         prefixes.truncate(limit.min(PREFIXES_MAX));
-        Ok(json!({"gateways": gateways, "prefixes": prefixes}))
+        Ok(TopPrefixes { gateways, prefixes })
     }
 
-    fn asked_here(&self, served: &Served) -> Vec<Value> {
+    fn asked_here(&self, served: &Served) -> Vec<Prefix> {
         let block_tokens = u64::from(served.declared.layout.block_tokens);
         let cluster = self.proposer.cluster.read();
-        let prefix = |asked: crate::dispatch::Asked| {
+        let prefix = |asked: millrace_control::asked::Asked| {
             let holders = cluster.holders().prefix_lengths(&[asked.name]).into_iter().filter(|(_, blocks)| *blocks > 0);
             let holders: Vec<String> = holders.filter_map(|(node, _)| cluster.node(node).map(|n| n.name.clone())).collect();
-            json!({
-                "prefix": asked.name.to_string(), "model": served.name(), "tenant": asked.tenant, "blocks": asked.blocks,
-                "tokens": u64::from(asked.blocks) * block_tokens, "count": asked.count, "error": asked.error, "holders": holders,
-            })
+            Prefix {
+                prefix: asked.name.to_string(),
+                model: served.name().to_owned(),
+                tenant: asked.tenant,
+                blocks: asked.blocks,
+                tokens: u64::from(asked.blocks) * block_tokens,
+                count: asked.count,
+                error: asked.error,
+                holders,
+            }
         };
         served.asked.ranked_in(&cluster, PREFIXES_MAX).into_iter().map(prefix).collect()
     }
 }
 
 /// The counts of several gateways together, the most frequent first.
-fn sum(all: Vec<Vec<Value>>) -> Vec<Value> {
-    let mut by_name: BTreeMap<String, Value> = BTreeMap::new();
+fn sum(all: Vec<Vec<Prefix>>) -> Vec<Prefix> {
+    let mut by_name: BTreeMap<String, Prefix> = BTreeMap::new();
     for one in all.into_iter().flatten() {
-        let name = one["prefix"].as_str().unwrap_or_default().to_owned();
-        let Some(known) = by_name.get_mut(&name) else {
-            by_name.insert(name, one);
+        let Some(known) = by_name.get_mut(&one.prefix) else {
+            by_name.insert(one.prefix.clone(), one);
             continue;
         };
-        for field in ["count", "error"] {
-            known[field] = json!(known[field].as_u64().unwrap_or(0).saturating_add(one[field].as_u64().unwrap_or(0)));
-        }
+        known.count = known.count.saturating_add(one.count);
+        known.error = known.error.saturating_add(one.error);
     }
-    let mut prefixes: Vec<Value> = by_name.into_values().collect();
-    prefixes.sort_by_key(|one| std::cmp::Reverse(one["count"].as_u64()));
+    let mut prefixes = Vec::from_iter(by_name.into_values());
+    prefixes.sort_by_key(|one| std::cmp::Reverse(one.count));
     prefixes
 }
 
@@ -300,9 +276,9 @@ mod tests {
 
     #[test]
     fn gateways_are_summed() {
-        let one = |prefix: &str, count: u64| json!({"prefix": prefix, "count": count, "error": 1, "blocks": 2});
+        let one = |prefix: &str, count: u64| Prefix { prefix: prefix.into(), count, error: 1, ..Prefix::default() };
         let prefixes = sum(vec![vec![one("a", 5), one("b", 7)], vec![one("a", 4)]]);
-        assert_eq!((&prefixes[0]["prefix"], &prefixes[0]["count"], &prefixes[0]["error"]), (&json!("a"), &json!(9), &json!(2)));
-        assert_eq!(prefixes[1]["count"], 7);
+        assert_eq!((prefixes[0].prefix.as_str(), prefixes[0].count, prefixes[0].error), ("a", 9, 2));
+        assert_eq!(prefixes[1].count, 7);
     }
 }

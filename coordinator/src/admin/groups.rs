@@ -1,8 +1,8 @@
 //! Data-parallel groups for operators: each rank is a node, and a change of one's state applies to all.
 
-use millrace_core::cluster::{Cluster, Node};
-use millrace_core::message::DataParallel;
-use serde_json::{Value, json};
+use millrace_admin::nodes;
+use millrace_cluster::cluster::{Cluster, Node};
+use millrace_types::message::DataParallel;
 
 use super::Admin;
 
@@ -15,14 +15,17 @@ impl Admin {
     }
 
     /// A node's `data_parallel`.
-    pub(super) fn group_view(&self, cluster: &Cluster, node: &Node) -> Value {
-        let view = self.data_parallel(node).map(|own| {
-            let names: Vec<&str> = self.ranks_of(cluster, own).iter().map(|node| node.name.as_str()).collect();
-            let imbalance = (own.imbalance_permille > 0).then(|| f64::from(own.imbalance_permille) / 1e3);
-            json!({"rank": own.rank, "size": own.size, "nodes": names, "weight_bytes": own.weight_bytes,
-                "expert_bytes": own.expert_bytes, "expert_imbalance": imbalance})
-        });
-        json!({"data_parallel": view})
+    pub(super) fn group_view(&self, cluster: &Cluster, node: &Node) -> Option<nodes::DataParallel> {
+        let own = self.data_parallel(node)?;
+        Some(nodes::DataParallel {
+            rank: own.rank,
+            size: own.size,
+            nodes: self.ranks_of(cluster, own).iter().map(|node| node.name.clone()).collect(),
+            weight_bytes: own.weight_bytes,
+            expert_bytes: own.expert_bytes,
+            expert_imbalance: (own.imbalance_permille > 0).then(|| f64::from(own.imbalance_permille) / 1e3),
+            ranks: Vec::new(),
+        })
     }
 
     fn data_parallel(&self, node: &Node) -> Option<DataParallel> {

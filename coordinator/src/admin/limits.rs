@@ -3,16 +3,16 @@
 use std::sync::Arc;
 
 use millrace_control::limits::{SHARE_INTERVAL, Spent};
-use millrace_core::ids::ReplicaId;
 use millrace_net::shutdown::Shutdown;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use millrace_types::ids::ReplicaId;
+use serde::{Deserialize, Serialize};
 
 use super::Admin;
+use super::peers::PeerRequest;
 use crate::tenant::{TenantId, rates};
 
-#[derive(Debug, Deserialize)]
-pub(super) struct Shared {
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Shared {
     gateway: u64,
     /// Each tenant's name and owner number, since a name can be given to a new tenant.
     tenants: Vec<(String, u64, Spent)>,
@@ -29,13 +29,13 @@ impl Admin {
             }
 
             // In a task of its own, so that a silent gateway does not delay the next word to the others.
-            let query = json!({"q": "limits_spent", "gateway": self.proposer.me.0, "tenants": tenants});
+            let request = PeerRequest::LimitsSpent(Shared { gateway: self.proposer.me.0, tenants }).encode();
             let admin = self.clone();
-            tokio::spawn(async move { admin.ask_others(query).await });
+            tokio::spawn(async move { admin.texts_of_others(request).await });
         }
     }
 
-    pub(super) fn hear_limits(&self, shared: Shared) -> Value {
+    pub(super) fn hear_limits(&self, shared: Shared) {
         let cluster = self.proposer.cluster.read();
         for (name, owner, spent) in shared.tenants {
             if let Some(tenant) = cluster.policy().tenant(&name).filter(|tenant| tenant.key.owner().0 == owner) {
@@ -43,6 +43,5 @@ impl Admin {
                 self.limiter.hear(&id, rates(&cluster, &name, tenant.limits), ReplicaId(shared.gateway), spent);
             }
         }
-        Value::Null
     }
 }

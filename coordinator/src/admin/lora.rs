@@ -3,91 +3,74 @@
 mod copies;
 
 use data_encoding::HEXLOWER;
+use millrace_admin::adapters::{self, AdapterList, AdapterRemoved, AdapterRequest, NewAdapter, Origin};
+use millrace_admin::nodes::AdapterFailure;
+use millrace_admin::{Error, ErrorKind};
 use millrace_checkpoint::CheckpointError;
 use millrace_checkpoint::lora::{LoraAdapter, LoraModule};
-use millrace_core::cluster::{AdapterChange, Entry, RegisteredAdapter};
-use millrace_core::message::{Adapter, AdapterDigest, NodeDetails};
-use millrace_core::version::Version;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use millrace_cluster::cluster::{AdapterChange, Entry, RegisteredAdapter};
+use millrace_types::message::{Adapter, AdapterDigest, NodeDetails};
 
-use super::Admin;
-
-/// A question or change. Its JSON has `"op"`: the variant in snake case.
-#[derive(Debug, Deserialize)]
-#[serde(tag = "op", rename_all = "snake_case")]
-pub(super) enum LoraQuery {
-    List { tenant: Option<String> },
-    Add(Add),
-    Remove { name: String, tenant: Option<String> },
-}
-
-#[derive(Debug, Deserialize)]
-pub(crate) struct Add {
-    pub name: String,
-    pub path: String,
-    pub tenant: Option<String>,
-    pub model: Option<String>,
-    #[serde(default)]
-    pub replace: bool,
-}
+use super::{Admin, encode};
 
 impl Admin {
-    pub(super) async fn lora(&self, query: LoraQuery) -> Result<Value, String> {
-        match query {
-            LoraQuery::List { tenant } => self.with_warnings(self.list_adapters(tenant.as_deref())?).await,
-            LoraQuery::Add(add) => self.add_adapter(add, CheckpointError::to_string).await,
-            LoraQuery::Remove { name, tenant } => self.remove_adapter(name, tenant).await,
-        }
+    pub(super) async fn lora(&self, request: AdapterRequest) -> Result<String, Error> {
+        Ok(match request {
+            AdapterRequest::List { tenant } => encode(&self.with_warnings(self.list_adapters(tenant.as_deref())?).await?),
+            AdapterRequest::Add(new) => encode(&self.add_adapter(new, CheckpointError::to_string).await?),
+            AdapterRequest::Remove { name, tenant } => encode(&self.remove_adapter(name, tenant).await?),
+        })
     }
 
     /// Tells of each listed adapter whose chat format is not applied.
-    async fn with_warnings(&self, mut listed: Value) -> Result<Value, String> {
+    async fn with_warnings(&self, mut listed: AdapterList) -> Result<AdapterList, Error> {
         let checkpoints = self.checkpoints.clone();
-        let warning = move |shown: &Value| {
-            let adapter = Adapter::new(shown["name"].as_str()?.into(), shown["source"].as_str()?.into(), AdapterDigest([0; 32]));
-            checkpoints.get(shown["model"].as_str()?)?.unapplied_text_of(&adapter)
-        };
         let read = move || {
-            for shown in listed["adapters"].as_array_mut().into_iter().flatten() {
-                if let Some(warning) = warning(shown) {
-                    shown["warning"] = warning.into();
-                }
+            for shown in &mut listed.adapters {
+                let adapter = Adapter::new(shown.name.clone(), shown.source.clone(), AdapterDigest([0; 32]));
+                shown.warning = checkpoints.get(&shown.model).and_then(|checkpoint| checkpoint.unapplied_text_of(&adapter));
             }
             listed
         };
-        tokio::task::spawn_blocking(read).await.map_err(|error| error.to_string())
+        tokio::task::spawn_blocking(read).await.map_err(Error::failed)
     }
 
-    pub(super) fn list_adapters(&self, tenant: Option<&str>) -> Result<Value, String> {
+    /// The adapters that one tenant can use, or those of all.
+    pub(crate) fn list_adapters(&self, tenant: Option<&str>) -> Result<AdapterList, Error> {
         self.check_tenant(tenant)?;
         let declared = self.dispatcher.gateway().declared_adapters().into_iter();
         let declared =
-            declared.map(|offered| (RegisteredAdapter::new(None, offered.served.name().into(), offered.adapter), "flag"));
+            declared.map(|offered| (RegisteredAdapter::new(None, offered.served.name().into(), offered.adapter), Origin::Flag));
         let cluster = self.proposer.cluster.read();
         let nodes = cluster.nodes().filter(|node| node.state.alive());
         let details: Vec<_> =
             nodes.filter_map(|node| Some((&node.name, self.proposer.nodes.details(&node.name, node.epoch)?))).collect();
-        let all = declared.chain(cluster.adapters().iter().map(|registered| (registered.clone(), "millctl")));
+        let all = declared.chain(cluster.adapters().iter().map(|registered| (registered.clone(), Origin::Millctl)));
         let visible = all.filter(|(each, _)| tenant.is_none() || each.tenant.is_none() || each.tenant.as_deref() == tenant);
         let shown = visible.map(|(each, origin)| {
             let loaded = details.iter().filter(|(_, details)| details.cached_adapters.contains(&each.adapter.digest));
-            let mut shown = adapter_json(&each);
-            (shown["origin"], shown["loaded_on"]) = (json!(origin), loaded.map(|(name, _)| json!(name)).collect());
             let lacking = details.iter().filter(|(_, details)| details.missing_adapters.contains(&each.adapter.digest));
-            shown["missing_on"] = lacking.map(|(name, _)| json!(name)).collect();
-            shown
+            adapters::Adapter {
+                origin: Some(origin),
+                loaded_on: Some(loaded.map(|(name, _)| (*name).clone()).collect()),
+                missing_on: Some(lacking.map(|(name, _)| (*name).clone()).collect()),
+                ..adapter_view(&each)
+            }
         });
-        Ok(json!({"adapters": shown.collect::<Vec<_>>()}))
+        Ok(AdapterList { adapters: shown.collect() })
     }
 
     /// `describe` words a fault of the adapter's files for the caller.
-    pub(crate) async fn add_adapter(&self, add: Add, describe: fn(&CheckpointError) -> String) -> Result<Value, String> {
-        let Add { name, path, tenant, model, replace } = add;
-        LoraModule::check_name(&name).map_err(|reason| format!("usage: {reason}"))?;
+    pub(crate) async fn add_adapter(
+        &self,
+        new: NewAdapter,
+        describe: fn(&CheckpointError) -> String,
+    ) -> Result<adapters::Adapter, Error> {
+        let NewAdapter { name, path, tenant, model, replace } = new;
+        LoraModule::check_name(&name).map_err(Error::usage)?;
         self.check_tenant(tenant.as_deref())?;
         if self.models().named(&name).is_some() {
-            return Err(format!("conflict: {name:?} is the name of a model"));
+            return Err(Error::conflict(format!("{name:?} is the name of a model")));
         }
         let model = self.served(model.as_deref())?.name().to_owned();
         let checkpoint = self.checkpoints[&model].clone();
@@ -99,16 +82,16 @@ impl Admin {
             let warning = checkpoint.unapplied_text_of(&adapter);
             Ok((adapter, files.rank(), warning))
         };
-        let adapter = tokio::task::spawn_blocking(read).await.map_err(|error| error.to_string())?;
+        let adapter = tokio::task::spawn_blocking(read).await.map_err(Error::failed)?;
         let (adapter, rank, warning) =
-            adapter.map_err(|error| format!("usage: the coordinator cannot use the adapter: {}", describe(&error)))?;
+            adapter.map_err(|error| Error::usage(format!("the coordinator cannot use the adapter: {}", describe(&error))))?;
         if let Some(max) = rank_max.filter(|max| (1..rank).contains(&(*max as usize))) {
-            return Err(format!("conflict: the adapter has rank {rank}, and no node has a --max-lora-rank above {max}"));
+            return Err(Error::conflict(format!("the adapter has rank {rank}, and no node has a --max-lora-rank above {max}")));
         }
         let declared = self.dispatcher.gateway().declared_adapters();
         let hides = declared.iter().any(|other| other.adapter.name == adapter.name && other.adapter.digest != adapter.digest);
         if hides && tenant.is_none() && !replace {
-            return Err(format!("conflict: --lora-modules names another adapter {:?}; --replace hides it", adapter.name));
+            return Err(Error::conflict(format!("--lora-modules names another adapter {:?}; --replace hides it", adapter.name)));
         }
 
         let copies = self.copy_adapter(&model, &adapter).await;
@@ -118,16 +101,16 @@ impl Admin {
         }
         if copies.is_unreadable() {
             let cure = "the nodes must see it at the same path, and the coordinator's log has their reason";
-            return Err(format!("usage: no node can read the adapter at {}; {cure}", adapter.source));
+            return Err(Error::usage(format!("no node can read the adapter at {}; {cure}", adapter.source)));
         }
 
         let registered = RegisteredAdapter::new(tenant, model, adapter.clone());
-        let mut shown = adapter_json(&registered);
+        let mut shown = adapter_view(&registered);
         let change = if replace { AdapterChange::Replace(registered) } else { AdapterChange::Add(registered) };
         match self.change_adapters(change).await {
             Ok(()) => self.confirm_copies(&copies, &adapter).await,
             // After any other error the entry may still be committed.
-            Err(refusal) if refusal.starts_with("conflict") => {
+            Err(refusal) if refusal.kind == ErrorKind::Conflict => {
                 self.discard_copies(&copies, &adapter);
                 return Err(refusal);
             }
@@ -141,43 +124,34 @@ impl Admin {
             warnings.push(format!("{warning}; its log has the reason"));
         }
         if !warnings.is_empty() {
-            shown["warning"] = warnings.join("; ").into();
+            shown.warning = Some(warnings.join("; "));
         }
         Ok(shown)
     }
 
-    pub(crate) async fn remove_adapter(&self, name: String, tenant: Option<String>) -> Result<Value, String> {
+    pub(crate) async fn remove_adapter(&self, name: String, tenant: Option<String>) -> Result<AdapterRemoved, Error> {
         self.freshen().await?;
         let is_declared = self.dispatcher.gateway().declared_adapters().iter().any(|offered| offered.adapter.name == name);
-        let (version, is_added) = {
-            let cluster = self.proposer.cluster.read();
-            (cluster.version(), cluster.adapters().iter().any(|each| each.adapter.name == name && each.tenant == tenant))
-        };
+        let is_added =
+            self.proposer.cluster.read().adapters().iter().any(|each| each.adapter.name == name && each.tenant == tenant);
         if is_declared && !is_added && tenant.is_none() {
-            return Err(format!("conflict: {name:?} comes from the nodes' --lora-modules; restart them without it"));
-        }
-        // An entry that removes nothing would still raise the cluster version.
-        if version < Version::V4 {
-            return Err(format!("not found: no adapter {name:?} was added"));
+            return Err(Error::conflict(format!("{name:?} comes from the nodes' --lora-modules; restart them without it")));
         }
         self.change_adapters(AdapterChange::Remove(tenant.clone(), name.clone())).await?;
-        Ok(json!({"name": name, "tenant": tenant, "removed": true}))
+        Ok(AdapterRemoved { name, tenant, removed: true })
     }
 
-    async fn change_adapters(&self, change: AdapterChange) -> Result<(), String> {
+    async fn change_adapters(&self, change: AdapterChange) -> Result<(), Error> {
         const TRIES_MAX: usize = 3;
         // An election leaves unknown whether an entry was committed. A replacement does no harm if it is applied twice.
         let mut tries_left = if matches!(change, AdapterChange::Replace(_)) { TRIES_MAX } else { 1 };
         let entry = Entry::Adapters(change);
-        self.proposer
-            .encode(&entry)
-            .map_err(|error| format!("conflict: adapters need every coordinator reachable and upgraded: {error}"))?;
 
         loop {
             let term = self.proposer.raft.status().term;
             let outcome = self.change_everywhere(&entry).await;
             tries_left -= 1;
-            let is_unknown = outcome.as_ref().is_err_and(|refusal| refusal.starts_with("unavailable"));
+            let is_unknown = outcome.as_ref().is_err_and(|refusal| refusal.kind == ErrorKind::Unavailable);
             if !is_unknown || tries_left == 0 || self.proposer.raft.status().term == term {
                 return outcome;
             }
@@ -185,12 +159,18 @@ impl Admin {
     }
 
     /// The adapters that a node has failed to load, unless they have been removed or replaced since.
-    pub(super) fn adapter_failures(&self, details: &NodeDetails) -> Vec<Value> {
+    pub(super) fn adapter_failures(&self, details: &NodeDetails) -> Vec<AdapterFailure> {
         // The caller may hold the lock.
         let cluster = self.proposer.cluster.read_recursive();
         let offered = || cluster.adapters().iter().map(|each| &each.adapter).chain(&details.adapters);
         let current = details.adapter_failures.iter().filter(|failure| offered().any(|adapter| *adapter == failure.adapter));
-        current.map(|failure| json!({"name": failure.adapter.name, "rank": failure.rank, "reason": failure.reason})).collect()
+        current
+            .map(|failure| AdapterFailure {
+                name: failure.adapter.name.clone(),
+                rank: failure.rank,
+                reason: failure.reason.clone(),
+            })
+            .collect()
     }
 
     /// The names of the adapters whose files a node has found nowhere.
@@ -201,12 +181,19 @@ impl Admin {
         missing.map(|each| each.adapter.name.clone()).collect()
     }
 
-    fn check_tenant(&self, tenant: Option<&str>) -> Result<(), String> {
+    fn check_tenant(&self, tenant: Option<&str>) -> Result<(), Error> {
         let unknown = tenant.filter(|tenant| self.proposer.cluster.read().tenant(tenant).is_none());
-        unknown.map_or(Ok(()), |tenant| Err(format!("not found: tenant {tenant:?}")))
+        unknown.map_or(Ok(()), |tenant| Err(Error::not_found(format!("tenant {tenant:?}"))))
     }
 }
 
-fn adapter_json(RegisteredAdapter { tenant, model, adapter, .. }: &RegisteredAdapter) -> Value {
-    json!({"name": adapter.name, "tenant": tenant, "model": model, "source": adapter.source, "digest": HEXLOWER.encode(&adapter.digest.0)})
+fn adapter_view(RegisteredAdapter { tenant, model, adapter, .. }: &RegisteredAdapter) -> adapters::Adapter {
+    adapters::Adapter {
+        name: adapter.name.clone(),
+        tenant: tenant.clone(),
+        model: model.clone(),
+        source: adapter.source.clone(),
+        digest: HEXLOWER.encode(&adapter.digest.0),
+        ..adapters::Adapter::default()
+    }
 }

@@ -2,18 +2,19 @@
 //!
 //! Any replica is asked; the leader does it. A change goes through the log as one entry that changes who decides and what the
 //! state knows of the replicas. One at a time: another is a conflict. A leader that is to go hands leadership over first, and its
-//! successor takes it out. What is wrong is said with the word that `millctl` makes an exit code of.
+//! successor takes it out.
 
 use std::time::{Duration, Instant};
 
+use millrace_admin::members::{Leader, MemberChanged, MemberList, MembersOp, Membership};
+use millrace_admin::status::Status;
+use millrace_admin::{Error, ErrorKind, Request};
+use millrace_cluster::cluster::{self, Answer, Command, Member, MemberChange};
 use millrace_control::auto_join::{Applicant, Incumbent};
-use millrace_core::cluster::{self, Answer, Command, Member, MemberChange};
-use millrace_core::ids::ReplicaId;
-use millrace_net::address::HostPort;
-use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use millrace_types::address::HostPort;
+use millrace_types::ids::ReplicaId;
 
-use super::Admin;
+use super::{Admin, encode};
 use crate::propose::COMMIT_WAIT_MAX;
 use millrace_log::{Change, ChangeError, ProposeError, RaftStatus, Role};
 
@@ -25,67 +26,24 @@ const PASSED_ON_WAIT_MAX: Duration = Duration::from_secs(8);
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// What a replica says that does not lead any more: the one that was asked first looks for the leader again.
-const MOVED: &str = "unavailable: leadership has moved; try again";
-
-/// A change of the members, or of who leads. Replicas go by name or number.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(tag = "op", rename_all = "snake_case")]
-pub(super) enum MembersOp {
-    /// A learner: by `id`, or by a name that ends in it.
-    Add {
-        name: String,
-        address: String,
-    },
-    Promote {
-        member: String,
-    },
-    Remove {
-        member: String,
-    },
-    Replace {
-        old: String,
-        new: String,
-    },
-    /// To the voter that has most of the log if nobody is named.
-    TransferLeader {
-        to: Option<String>,
-    },
-    /// The next change that brings an `--auto-join` replica closer to a vote.
-    Admit {
-        applicant: Applicant,
-    },
-    /// The same for one that stays a learner.
-    AdmitLearner {
-        applicant: Applicant,
-    },
-    /// Checks these steps in order and changes nothing. Not a flag, which an older leader would ignore.
-    DryRun {
-        steps: Vec<MembersOp>,
-    },
+fn moved() -> Error {
+    Error::unavailable("leadership has moved; try again")
 }
 
 impl Admin {
-    /// Who the members are.
-    pub(super) async fn members_list(&self, fresh: bool) -> Value {
-        let mut status = self.status_as(fresh).await;
-        status["joint"] = json!(self.proposer.raft.status().members.is_joint());
-        if let Some(fields) = status.as_object_mut() {
-            fields.remove("nodes");
-        }
-        status
+    pub(super) async fn members_list(&self, fresh: bool) -> MemberList {
+        let status = self.status_as(fresh).await;
+        MemberList::new(status, self.proposer.raft.status().members.is_joint())
     }
 
     /// The whole cluster; says when a quorum has vouched for it.
-    pub(super) async fn status_as(&self, fresh: bool) -> Value {
-        let mut status = self.status().await;
-        if fresh {
-            (status["fresh"], status["stale"]) = (json!(true), json!(false));
-        }
-        status
+    pub(super) async fn status_as(&self, fresh: bool) -> Status {
+        let status = self.status().await;
+        Status { fresh, stale: status.stale && !fresh, ..status }
     }
 
     /// Waits until all that was acknowledged before now is applied here.
-    pub(super) async fn freshen(&self) -> Result<(), String> {
+    pub(super) async fn freshen(&self) -> Result<(), Error> {
         let until = Instant::now() + COMMIT_WAIT_MAX;
         loop {
             let wait = until.saturating_duration_since(Instant::now());
@@ -95,22 +53,23 @@ impl Admin {
                 Err(_) => "no quorum answers".into(),
             };
             if Instant::now() + PAUSE >= until {
-                return Err(format!("unavailable: a linearizable read failed: {error}"));
+                return Err(Error::unavailable(format!("a linearizable read failed: {error}")));
             }
             tokio::time::sleep(PAUSE).await;
         }
     }
 
-    /// Carries out a change here if this replica leads, else lets the leader do it, unless it was passed on here.
-    pub(super) async fn members_op(&self, op: &MembersOp, passed_on: bool) -> Result<Value, String> {
+    /// Carries out a change here if this replica leads, else lets the leader do it, unless it was passed on here. Returns the
+    /// encoded response.
+    pub(super) async fn members_op(&self, op: &MembersOp, passed_on: bool) -> Result<String, Error> {
         let until = Instant::now() + CHANGE_WAIT_MAX;
         loop {
             let status = self.proposer.raft.status();
             let error = match status.leader.map(ReplicaId) {
-                None => "unavailable: there is no leader now".to_owned(),
-                Some(leader) if leader != self.proposer.me && passed_on => return Err(MOVED.into()),
+                None => Error::unavailable("there is no leader now"),
+                Some(leader) if leader != self.proposer.me && passed_on => return Err(moved()),
                 Some(leader) if leader != self.proposer.me => match self.pass_on(leader, op).await {
-                    Err(reason) if reason == MOVED => reason,
+                    Err(reason) if reason == moved() => reason,
                     answer => return answer,
                 },
                 Some(_) => match self.lead_op(op).await {
@@ -127,42 +86,41 @@ impl Admin {
         }
     }
 
-    async fn pass_on(&self, leader: ReplicaId, op: &MembersOp) -> Result<Value, String> {
-        let mut query = json!(op);
-        (query["q"], query["passed_on"]) = (json!("members"), json!(true));
-        match self.proposer.replicas.query(leader, query.to_string(), PASSED_ON_WAIT_MAX).await {
-            Ok(text) => serde_json::from_str(&text).map_err(|e| format!("the leader's answer: {e}")),
-            Err(crate::replicas::CallError::Refused(reason)) => Err(reason),
-            Err(error) => Err(format!("unavailable: {error}")),
+    async fn pass_on(&self, leader: ReplicaId, op: &MembersOp) -> Result<String, Error> {
+        let request = Request::Members { op: op.clone(), passed_on: true };
+        match self.proposer.replicas.query(leader, request.encode(false), PASSED_ON_WAIT_MAX).await {
+            Ok(response) => Ok(response),
+            Err(crate::replicas::CallError::Refused(error)) => Err(Error::decode(&error)),
+            Err(error) => Err(Error::unavailable(error)),
         }
     }
 
-    async fn lead_op(&self, op: &MembersOp) -> Result<Value, Refused> {
+    async fn lead_op(&self, op: &MembersOp) -> Result<String, Refused> {
         let status = self.proposer.raft.status();
         if let MembersOp::TransferLeader { to } = op {
             let to = to.as_deref().map(|to| self.replica(to)).transpose()?;
             return self.transfer_leader(&status, to).await;
         }
         if let MembersOp::DryRun { steps } = op {
-            return self.dry_run(steps, status).map(|()| json!({}));
+            return self.dry_run(steps, status).map(|()| encode(&()));
         }
         let change = self.change_of(op)?;
         let _one = self.proposer.roster.changing.try_lock().map_err(|_| Refused::conflict(&ChangeError::Pending))?;
         if self.is_made(&change, &status) {
             return self.changed(&change).await;
         }
-        self.proposer.cluster.read().may_change(&change).map_err(|reason| Refused::ForGood(format!("conflict: {reason}")))?;
-        let command = self.proposer.cluster.read().encode_command(&Command::Members(change.clone()));
+        self.proposer.cluster.read().may_change(&change).map_err(|reason| Refused::ForGood(Error::conflict(reason)))?;
+        let command = Command::Members(change.clone()).encode();
         let asked = self.proposer.raft.change(raft_change(&change), status.members_index, command);
         let answer = match tokio::time::timeout(COMMIT_WAIT_MAX, asked).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(error)) => return Err(self.not_changed(error)),
-            Err(_) => return Err(Refused::ForGood("unavailable: not committed in time: no quorum?".into())),
+            Err(_) => return Err(Refused::ForGood(Error::unavailable("not committed in time: no quorum?"))),
         };
         match cluster::decode_answer(&answer) {
             Ok(Answer::Done) => self.changed(&change).await,
-            Ok(Answer::Refused(reason)) => Err(Refused::ForGood(format!("conflict: {reason}"))),
-            other => Err(Refused::ForGood(format!("unexpected response {other:?}"))),
+            Ok(Answer::Refused(reason)) => Err(Refused::ForGood(Error::conflict(reason))),
+            other => Err(Refused::ForGood(Error::failed(format!("unexpected response {other:?}")))),
         }
     }
 
@@ -176,7 +134,7 @@ impl Admin {
             if self.is_made(&change, &status) {
                 continue;
             }
-            self.proposer.cluster.read().may_change(&change).map_err(|reason| Refused::ForGood(format!("conflict: {reason}")))?;
+            self.proposer.cluster.read().may_change(&change).map_err(|reason| Refused::ForGood(Error::conflict(reason)))?;
             let next = status.members.preview(raft_change(&change)).map_err(|error| self.not_changed(error.into()))?;
             // `add` and `replace` wait for the new voter to start; `promote` alone does not.
             if let (MemberChange::Promote { replica }, [_]) = (&change, steps)
@@ -217,15 +175,15 @@ impl Admin {
     }
 
     /// Waits for the end of a joint state, so that nobody is told that a voter is replaced while it is still needed.
-    async fn changed(&self, change: &MemberChange) -> Result<Value, Refused> {
+    async fn changed(&self, change: &MemberChange) -> Result<String, Refused> {
         let mut status = self.proposer.raft.watch_status();
         let over = tokio::time::timeout(COMMIT_WAIT_MAX, status.wait_for(|status| !status.members.is_joint())).await;
         let members = match over {
             Ok(Ok(status)) => status.members.clone(),
             _ => {
-                return Err(Refused::ForGood(
-                    "unavailable: the old voters are still needed: too few of the new ones are reachable".into(),
-                ));
+                return Err(Refused::ForGood(Error::unavailable(
+                    "the old voters are still needed: too few of the new ones are reachable",
+                )));
             }
         };
         let id = match change {
@@ -234,12 +192,12 @@ impl Admin {
         };
         let names = |ids: &[u64]| ids.iter().map(|id| self.name_of(ReplicaId(*id))).collect::<Vec<_>>();
         let role = match (members.is_learner(id.0), members.is_voter(id.0)) {
-            (true, _) => "learner",
-            (_, true) => "voter",
-            _ => "removed",
+            (true, _) => Membership::Learner,
+            (_, true) => Membership::Voter,
+            _ => Membership::Removed,
         };
         let (voters, learners) = (names(&members.voters), names(&members.learners));
-        Ok(json!({"member": self.name_of(*id), "id": id.0, "role": role, "voters": voters, "learners": learners}))
+        Ok(encode(&MemberChanged { member: self.name_of(*id), id: id.0, role, voters, learners }))
     }
 
     fn may_lead(&self, status: &RaftStatus, to: ReplicaId) -> Result<(), Refused> {
@@ -251,7 +209,7 @@ impl Admin {
         }
     }
 
-    async fn transfer_leader(&self, status: &RaftStatus, to: Option<ReplicaId>) -> Result<Value, Refused> {
+    async fn transfer_leader(&self, status: &RaftStatus, to: Option<ReplicaId>) -> Result<String, Refused> {
         match to {
             Some(to) if to == self.proposer.me => {}
             Some(to) => {
@@ -266,8 +224,8 @@ impl Admin {
         };
         let mut watched = self.proposer.raft.watch_status();
         match tokio::time::timeout(COMMIT_WAIT_MAX, watched.wait_for(heir)).await {
-            Ok(Ok(status)) => Ok(json!({"leader": status.leader.map(|id| self.name_of(ReplicaId(id)))})),
-            _ => Err(Refused::ForGood("timeout: nobody took the leadership over".into())),
+            Ok(Ok(status)) => Ok(encode(&Leader { leader: status.leader.map(|id| self.name_of(ReplicaId(id))) })),
+            _ => Err(Refused::ForGood(Error::timeout("nobody took the leadership over"))),
         }
     }
 
@@ -275,16 +233,16 @@ impl Admin {
         match error {
             ProposeError::Change(ChangeError::Leads(_)) => {
                 self.proposer.raft.hand_over();
-                Refused::ForNow("unavailable: the leader cannot be removed, because no voter took over".into())
+                Refused::ForNow(Error::unavailable("the leader cannot be removed, because no voter took over"))
             }
             ProposeError::Change(ChangeError::NoMember(id)) => {
-                Refused::ForGood(format!("not found: member {}", self.name_of(ReplicaId(id))))
+                Refused::ForGood(Error::not_found(format!("member {}", self.name_of(ReplicaId(id)))))
             }
             ProposeError::Change(ChangeError::Outdated) | ProposeError::Dropped | ProposeError::NotLeader { .. } => {
-                Refused::ForNow(format!("unavailable: {error}"))
+                Refused::ForNow(Error::unavailable(error))
             }
             ProposeError::Change(error) => Refused::conflict(&error),
-            error => Refused::ForGood(format!("unavailable: {error}")),
+            error => Refused::ForGood(Error::unavailable(error)),
         }
     }
 
@@ -292,10 +250,10 @@ impl Admin {
         Ok(match op {
             MembersOp::Add { name, address } => {
                 let address =
-                    address.parse::<HostPort>().map_err(|e| Refused::ForGood(format!("usage: address {address:?}: {e}")))?;
+                    address.parse::<HostPort>().map_err(|e| Refused::ForGood(Error::usage(format!("address {address:?}: {e}"))))?;
                 let replica = self.config.replica_of(name).ok_or_else(|| {
                     let like = self.config.replica_name(self.proposer.cluster.read().next_replica());
-                    Refused::ForGood(format!("usage: replicas' names end in their numbers, like {like}"))
+                    Refused::ForGood(Error::usage(format!("replicas' names end in their numbers, like {like}")))
                 })?;
                 MemberChange::Add { replica, name: name.clone(), address: address.to_string() }
             }
@@ -305,13 +263,16 @@ impl Admin {
             MembersOp::AdmitLearner { applicant }
                 if self.incumbent(&applicant.name).is_some_and(|member| member.id.0 == applicant.id) =>
             {
-                return Err(Refused::ForGood(format!("conflict: {} is a member already", applicant.name)));
+                return Err(Refused::ForGood(Error::conflict(format!("{} is a member already", applicant.name))));
             }
-            MembersOp::Admit { applicant } | MembersOp::AdmitLearner { applicant } => applicant
-                .next_change(self.incumbent(&applicant.name))
-                .map_err(|reason| Refused::ForGood(format!("conflict: {reason}")))?,
+            MembersOp::Admit { applicant } | MembersOp::AdmitLearner { applicant } => {
+                let applicant = Applicant { id: applicant.id, name: applicant.name.clone(), address: applicant.address.clone() };
+                applicant
+                    .next_change(self.incumbent(&applicant.name))
+                    .map_err(|reason| Refused::ForGood(Error::conflict(reason)))?
+            }
             MembersOp::TransferLeader { .. } | MembersOp::DryRun { .. } => {
-                return Err(Refused::ForGood("usage: not a change of the members".into()));
+                return Err(Refused::ForGood(Error::usage("not a change of the members")));
             }
         })
     }
@@ -319,7 +280,9 @@ impl Admin {
     /// A replica by its name or number.
     fn replica(&self, text: &str) -> Result<ReplicaId, Refused> {
         let numbered = text.parse().ok().map(ReplicaId);
-        numbered.or_else(|| self.proposer.roster.id_of(text)).ok_or_else(|| Refused::ForGood(format!("not found: member {text:?}")))
+        numbered
+            .or_else(|| self.proposer.roster.id_of(text))
+            .ok_or_else(|| Refused::ForGood(Error::not_found(format!("member {text:?}"))))
     }
 
     pub(super) fn name_of(&self, id: ReplicaId) -> String {
@@ -330,14 +293,15 @@ impl Admin {
 /// Why a change is not made.
 enum Refused {
     /// It may be possible in a moment.
-    ForNow(String),
+    ForNow(Error),
     /// For the operator.
-    ForGood(String),
+    ForGood(Error),
 }
 
 impl Refused {
     fn conflict(error: &ChangeError) -> Self {
-        Self::ForGood(format!("conflict: {error}"))
+        let may_pass = matches!(error, ChangeError::Pending | ChangeError::Silent(_) | ChangeError::Behind { .. });
+        Self::ForGood(Error::new(if may_pass { ErrorKind::Pending } else { ErrorKind::Conflict }, error))
     }
 }
 

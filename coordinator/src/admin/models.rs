@@ -3,11 +3,13 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use millrace_control::models::{Models, Offer, Served};
-use millrace_core::cluster::Node;
-use millrace_core::message::{Adapter, Role};
-use serde_json::{Value, json};
+use millrace_admin::Error;
+use millrace_admin::models::{self, LastFallback, Model};
+use millrace_cluster::cluster::Node;
+use millrace_control::models::{Models, Offer, Served, Weights};
+use millrace_types::message::{Adapter, Role};
 
+use super::peers::PeerRequest;
 use super::{Admin, health};
 use crate::dispatch::Dispatcher;
 
@@ -17,29 +19,34 @@ impl Admin {
     }
 
     /// Each model with the fingerprint that new requests get (null while no node supplies it) and its usable nodes.
-    pub(super) fn models_view(&self) -> Vec<Value> {
+    pub(super) fn models_view(&self) -> Vec<Model> {
         let gateway = self.dispatcher.gateway();
         let view = |served: &Arc<Served>| {
-            let fingerprint = gateway.bind(served, None).ok().map(|bound| health::model(&bound.model)["fingerprint"].take());
+            let bound = gateway.bind(served, None).ok();
             let nodes = gateway.usable_nodes(Instant::now(), served);
             let count = |role| nodes.iter().filter(|node| node.role == role).count();
             let fallbacks = served.fallbacks();
-            let last =
-                fallbacks.last.map(|(at, reason)| json!({"reason": reason.as_str(), "ago_ms": at.elapsed().as_millis() as u64}));
-            json!({
-                "name": served.name(), "fingerprint": fingerprint, "weights": served.weights, "ready": !nodes.is_empty(),
-                "prefill": count(Role::Prefill), "decode": count(Role::Decode), "loaded_weights": self.weights_view(served),
-                "pools": gateway.bind(served, None).ok().map(|bound| super::roles::pools(&bound)),
-                "route_fallbacks": fallbacks.counts.values().sum::<u64>(), "last_route_fallback": last,
-                "takes_images": self.checkpoints.get(served.name()).is_some_and(|model| matches!(model.vision(), Ok(Some(_)))),
-            })
+            let last = fallbacks
+                .last
+                .map(|(at, reason)| LastFallback { reason: reason.as_str().to_owned(), ago_ms: at.elapsed().as_millis() as u64 });
+            Model {
+                name: served.name().to_owned(),
+                fingerprint: bound.as_ref().map(|bound| health::model(&bound.model).fingerprint),
+                weights: match served.weights {
+                    Weights::Local => models::Weights::Local,
+                    Weights::Nodes => models::Weights::Nodes,
+                },
+                ready: !nodes.is_empty(),
+                prefill: count(Role::Prefill),
+                decode: count(Role::Decode),
+                loaded_weights: self.weights_view(served),
+                pools: bound.as_ref().map(super::roles::pools),
+                route_fallbacks: fallbacks.counts.values().sum(),
+                last_route_fallback: last,
+                takes_images: self.checkpoints.get(served.name()).is_some_and(|model| matches!(model.vision(), Ok(Some(_)))),
+            }
         };
         self.models().iter().map(view).collect()
-    }
-
-    /// The LoRA adapters that one tenant can use, or those of all.
-    pub(crate) fn adapters_view(&self, tenant: Option<&str>) -> Value {
-        self.list_adapters(tenant).map(|mut listed| listed["adapters"].take()).unwrap_or_default()
     }
 
     /// The name under which clients reach a node's model.
@@ -53,17 +60,19 @@ impl Admin {
     }
 
     /// The model that a query names, which it may omit when there is only one.
-    pub(super) fn served(&self, name: Option<&str>) -> Result<&Arc<Served>, String> {
+    pub(super) fn served(&self, name: Option<&str>) -> Result<&Arc<Served>, Error> {
         let (models, all) = (self.models(), self.models().names().join(", "));
         match name {
-            Some(name) => models.named(name).ok_or_else(|| format!("not found: model {name:?}; this coordinator serves {all}")),
+            Some(name) => {
+                models.named(name).ok_or_else(|| Error::not_found(format!("model {name:?}; this coordinator serves {all}")))
+            }
             None if models.iter().len() == 1 => Ok(models.first()),
-            None => Err(format!("usage: choose a model with --model: {all}")),
+            None => Err(Error::usage(format!("choose a model with --model: {all}"))),
         }
     }
 
     /// The model that a tenant means by `name`, and the LoRA adapter if the name is one's.
-    pub(super) fn target(&self, tenant: &str, name: Option<&str>) -> Result<(Arc<Served>, Option<Adapter>), String> {
+    pub(super) fn target(&self, tenant: &str, name: Option<&str>) -> Result<(Arc<Served>, Option<Adapter>), Error> {
         let other_name = name.filter(|name| self.models().named(name).is_none());
         match other_name.and_then(|name| self.dispatcher.gateway().adapter(tenant, name)) {
             Some(offered) => Ok((offered.served, Some(offered.adapter))),
@@ -72,18 +81,18 @@ impl Admin {
     }
 
     /// Refuses a filter that names no served model.
-    pub(super) fn check_filter(&self, model: Option<&str>) -> Result<(), String> {
+    pub(super) fn check_filter(&self, model: Option<&str>) -> Result<(), Error> {
         model.map_or(Ok(()), |_| self.served(model).map(drop))
     }
 
     /// The dispatcher that a new request for this model would get.
-    pub(super) fn bound(&self, name: Option<&str>) -> Result<Dispatcher, String> {
-        self.dispatcher.bind(self.served(name)?, None).map_err(|error| format!("unavailable: {error}"))
+    pub(super) fn bound(&self, name: Option<&str>) -> Result<Dispatcher, Error> {
+        self.dispatcher.bind(self.served(name)?, None).map_err(Error::unavailable)
     }
 
     /// Whether each other coordinator would let a node join; `None` for one that does not answer.
     pub(crate) async fn others_accept(&self, offer: &Offer) -> Vec<Option<bool>> {
-        let answers = self.ask_others(json!({"q": "accepts_model", "offer": offer})).await;
-        answers.into_iter().map(|(_, answer)| answer?.as_bool()).collect()
+        let answers = self.ask_others(PeerRequest::AcceptsModel { offer: offer.clone() }.encode()).await;
+        answers.into_iter().map(|(_, answer)| answer).collect()
     }
 }

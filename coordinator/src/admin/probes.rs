@@ -1,16 +1,15 @@
 //! Orders nodes to probe one another, and to read their clocks. `millctl doctor` chooses the pairs and judges the results.
 //!
-//! A query has only names. The addresses are those in the log, and both nodes must have said that they know probes.
+//! A query has only names. The addresses are those in the log.
 
-use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
 use futures_util::future::{join, join_all};
-use millrace_control::pairs::PairFault;
-use millrace_core::cluster::Node;
-use millrace_core::message::{Frame, PROBE_MS_MAX, PathProbe, ProbeOrder, ProbeReport, ProbeTarget};
-use serde::Deserialize;
-use serde_json::{Value, json};
+use millrace_admin::Error;
+use millrace_admin::health::PairFault;
+use millrace_admin::probes::{self, NodeProbe, PassedPaths, ProbeQuery, ProbeResults};
+use millrace_cluster::cluster::Node;
+use millrace_types::message::{Frame, PROBE_MS_MAX, PathProbe, ProbeOrder, ProbeReport, ProbeTarget};
 
 use super::awaited::ORDERS_MAX;
 use super::{Admin, health};
@@ -20,37 +19,19 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 /// What is kept of the reason that a node gives.
 const REASON_CHARS_MAX: usize = 300;
 
-/// What to probe.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct Which {
-    /// The nodes whose clock and certificate are wanted.
-    nodes: Vec<String>,
-    /// Senders and their receivers.
-    paths: Vec<(String, String)>,
-}
-
-/// What `millctl doctor` has found of paths, each a sender and its receiver.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct Results {
-    passed: HashSet<(String, String)>,
-}
-
 impl Admin {
-    /// The results are in the order of the query, with `null` for what could not be probed from here.
-    pub(super) async fn probe(&self, which: &Which) -> Result<Value, String> {
-        if which.nodes.len() + which.paths.len() > ORDERS_MAX {
-            return Err(format!("usage: a query may have {ORDERS_MAX} probes"));
+    pub(super) async fn probe(&self, query: &ProbeQuery) -> Result<ProbeResults, Error> {
+        if query.nodes.len() + query.paths.len() > ORDERS_MAX {
+            return Err(Error::usage(format!("a query may have {ORDERS_MAX} probes")));
         }
-        let nodes = join_all(which.nodes.iter().map(|name| self.probe_node(name)));
-        let paths = join_all(which.paths.iter().map(|(sender, receiver)| self.probe_path(sender, receiver)));
+        let nodes = join_all(query.nodes.iter().map(|name| self.probe_node(name)));
+        let paths = join_all(query.paths.iter().map(|(sender, receiver)| self.probe_path(sender, receiver)));
         let (nodes, paths) = join(nodes, paths).await;
-        Ok(json!({"nodes": nodes, "paths": paths}))
+        Ok(ProbeResults { nodes, paths })
     }
 
     /// Tells the router which pairs can connect again. A probe is too short to clear a pair that was slow for KV, or to close one.
-    pub(super) fn note_probes(&self, results: &Results) -> Value {
+    pub(super) fn note_probes(&self, results: &PassedPaths) {
         let gateway = self.dispatcher.gateway();
         let id = |name: &str| self.proposer.cluster.read().node_named(name).map(|node| node.node);
         for listed in gateway.failed_pairs(Instant::now()).into_iter().filter(|listed| listed.fault == PairFault::Unreachable) {
@@ -60,7 +41,6 @@ impl Admin {
                 gateway.note_probe(Instant::now(), sender, receiver, None);
             }
         }
-        Value::Null
     }
 
     /// Takes a report from the link of `node`. One that nobody waits for is dropped.
@@ -68,15 +48,15 @@ impl Admin {
         self.probes.answered(node, report.id, report);
     }
 
-    async fn probe_node(&self, name: &str) -> Option<Value> {
+    async fn probe_node(&self, name: &str) -> Option<NodeProbe> {
         let began = Instant::now();
         let report = self.order_probe(&self.probing_member(name)?, None).await?;
         let error_ms = began.elapsed().as_millis() as i64 / 2 + 1;
         let skew_ms = i64::try_from(report.wall_ms).ok()?.saturating_sub(health::wall_ms() as i64 - error_ms);
-        Some(json!({"skew_ms": skew_ms, "error_ms": error_ms, "certificate_until_s": report.certificate_until_s}))
+        Some(NodeProbe { skew_ms, error_ms, certificate_until_s: report.certificate_until_s })
     }
 
-    async fn probe_path(&self, sender: &str, receiver: &str) -> Option<Value> {
+    async fn probe_path(&self, sender: &str, receiver: &str) -> Option<probes::PathProbe> {
         let began = Instant::now();
         let Node { name, role, address, epoch, .. } = self.probing_member(receiver).filter(|_| sender != receiver)?;
         let report = self.order_probe(&self.probing_member(sender)?, Some(ProbeTarget { name, role, address })).await?;
@@ -90,19 +70,18 @@ impl Admin {
 
         let shown = |reason: String| reason.replace(char::is_control, " ").chars().take(REASON_CHARS_MAX).collect::<String>();
         Some(match report.path? {
-            PathProbe::ControlFailed(reason) => json!({"result": "control_failed", "reason": shown(reason)}),
-            PathProbe::DataFailed(reason) => json!({"result": "data_failed", "reason": shown(reason)}),
+            PathProbe::ControlFailed(reason) => probes::PathProbe::ControlFailed { reason: shown(reason) },
+            PathProbe::DataFailed(reason) => probes::PathProbe::DataFailed { reason: shown(reason) },
             PathProbe::Passed { bytes_per_s, sent_packets, lost_packets } => {
-                json!({"result": "passed", "bytes_per_s": bytes_per_s, "sent_packets": sent_packets, "lost_packets": lost_packets})
+                probes::PathProbe::Passed { bytes_per_s, sent_packets, lost_packets }
             }
         })
     }
 
-    /// The living member of that name, if it knows probes.
+    /// The living member of that name.
     fn probing_member(&self, name: &str) -> Option<Node> {
         let node = self.proposer.cluster.read().node_named(name).cloned()?;
-        let details = self.proposer.nodes.details(name, node.epoch)?;
-        (details.answers_probes && node.state.alive() && !crate::revocation::is_revoked(&node)).then_some(node)
+        (node.state.alive() && !crate::revocation::is_revoked(&node)).then_some(node)
     }
 
     async fn order_probe(&self, node: &Node, target: Option<ProbeTarget>) -> Option<ProbeReport> {

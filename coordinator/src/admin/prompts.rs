@@ -3,6 +3,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use millrace_admin::Error;
+use millrace_admin::cache::{CachedPrefix, Lookup};
+use millrace_admin::prompt::{ApiRefusal, HttpBody};
 use millrace_api::adapters::{self, Api};
 use millrace_api::error::ApiError;
 use millrace_api::fields::Object;
@@ -12,17 +15,13 @@ use millrace_api::request::Rules;
 use millrace_checkpoint::Checkpoint;
 use millrace_checkpoint::vision::{ImageHeader, file_digest};
 use millrace_control::history::{History, Page, Summary};
-use millrace_control::types::RequestSpec;
-use millrace_core::ids::ReplicaId;
-use millrace_core::message::Adapter;
-use millrace_core::version::Version;
+use millrace_control::types::{DEFAULT_TENANT, RequestSpec};
 use millrace_net::shutdown::Shutdown;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use millrace_types::ids::ReplicaId;
+use millrace_types::message::Adapter;
 
 use super::Admin;
-use super::view::with;
-use crate::dispatch::DEFAULT_TENANT;
+use super::peers::PeerRequest;
 use crate::tenant::TenantId;
 
 const FORGET_INTERVAL: Duration = Duration::from_secs(10);
@@ -37,16 +36,6 @@ const BATCH_TOKENS: u32 = 1 << 20;
 const APIS: [(&str, Api); 4] =
     [("chat", Api::Chat), ("completions", Api::Completions), ("messages", Api::Messages), ("responses", Api::Responses)];
 
-/// The body of an HTTP request, and who would send it.
-#[derive(Debug, Deserialize)]
-pub(super) struct Body {
-    request: String,
-    tenant: Option<String>,
-    model: Option<String>,
-    /// A name of [`APIS`]. Without it, the API is guessed.
-    api: Option<String>,
-}
-
 /// The first prompt of a body as a gateway would submit it.
 pub(super) struct Request {
     pub(super) spec: RequestSpec,
@@ -56,17 +45,8 @@ pub(super) struct Request {
 
 /// Which API has read a body.
 pub(super) struct Reading {
-    api: Api,
-    /// The API that was tried first, and why it refused the body.
-    refused: Option<(Api, String)>,
-}
-
-impl Reading {
-    /// The fields `api` and `refused` of an answer.
-    pub(super) fn view(&self) -> Value {
-        let refused = self.refused.as_ref().map(|(api, message)| json!({"api": api_name(*api), "message": message}));
-        json!({"api": api_name(self.api), "refused": refused})
-    }
+    pub(super) api: String,
+    pub(super) refused: Option<ApiRefusal>,
 }
 
 impl Admin {
@@ -86,9 +66,9 @@ impl Admin {
                 let (mut batch, mut tokens) = (Vec::new(), 0);
                 while let Some(summary) = (tokens < BATCH_TOKENS).then(|| unsent.next()).flatten() {
                     tokens += summary.tokens;
-                    batch.push(json!(*summary));
+                    batch.push(Summary::clone(&summary));
                 }
-                self.ask_others(json!({"q": "prompts", "summaries": batch})).await;
+                self.texts_of_others(PeerRequest::Prompts { summaries: batch }.encode()).await;
             }
         }
     }
@@ -96,8 +76,8 @@ impl Admin {
     /// Takes over the longest history that another gateway has, so that a restart changes no explanation and no prediction.
     pub(crate) async fn copy_history(self: Arc<Self>, over: Shutdown) {
         for _ in 0..COPY_TRIES_MAX {
-            let answers = self.ask_others(json!({"q": "prompt_history", "cursor": 0})).await;
-            let pages = answers.into_iter().filter_map(|(id, answer)| Some((id, Page::deserialize(answer?).ok()?)));
+            let answers = self.ask_others::<Page>(PeerRequest::PromptHistory { cursor: 0 }.encode()).await;
+            let pages = answers.into_iter().filter_map(|(id, answer)| Some((id, answer?)));
             if let Some((id, first)) = pages.max_by_key(|(_, page)| page.summaries()) {
                 if first.summaries() == 0 {
                     return;
@@ -119,41 +99,42 @@ impl Admin {
             let next_cursor = page.next_cursor();
             copy.add_page(page);
             let Some(cursor) = next_cursor else { break };
-            let query = json!({"q": "prompt_history", "cursor": cursor}).to_string();
+            let query = PeerRequest::PromptHistory { cursor }.encode();
             page = serde_json::from_str(&self.proposer.replicas.query(from, query, PAGE_TIMEOUT).await.ok()?).ok()?;
         }
         Some(copy)
     }
 
-    pub(super) fn history_page(&self, cursor: u64) -> Value {
-        let page = self.dispatcher.journal().cache.history.lock().page(cursor);
-        json!(page)
+    pub(super) fn history_page(&self, cursor: u64) -> Page {
+        self.dispatcher.journal().cache.history.lock().page(cursor)
     }
 
-    pub(super) fn add_prompts(&self, summaries: Vec<Summary>) -> Value {
-        let served = summaries.into_iter().filter(|summary| self.models().named(&summary.model).is_some());
-        served.for_each(|summary| self.dispatcher.journal().cache.history.lock().add(Arc::new(summary)));
-        Value::Null
+    pub(super) fn add_prompts(&self, summaries: Vec<Summary>) {
+        for summary in summaries.into_iter().filter(|summary| self.models().named(&summary.model).is_some()) {
+            self.dispatcher.journal().cache.history.lock().add(Arc::new(summary));
+        }
     }
 
-    pub(super) fn own_prompt(&self, owner: u64, id: u128) -> Value {
-        json!(self.dispatcher.journal().cache.history.lock().summary(owner, id).as_deref())
+    pub(super) fn own_prompt(&self, owner: u64, id: u128) -> Option<Arc<Summary>> {
+        self.dispatcher.journal().cache.history.lock().summary(owner, id)
     }
 
     /// Gets the summary of a tenant's response from the other gateways, unless it is here.
     pub(crate) async fn fetch_prompt(&self, tenant: &TenantId, id: u128) {
         let history = &self.dispatcher.journal().cache.history;
         let Some(owner) = tenant.owner.filter(|owner| id != 0 && history.lock().summary(owner.0, id).is_none()) else { return };
-        let answers = self.ask_others(json!({"q": "prompt", "owner": owner.0, "id": format!("{id:032x}")})).await;
-        let found = answers.into_iter().find_map(|(_, answer)| serde_json::from_value::<Summary>(answer?).ok());
-        found.into_iter().for_each(|summary| history.lock().remember(Arc::new(summary)));
+        let answers = self.ask_others::<Summary>(PeerRequest::Prompt { owner: owner.0, id: format!("{id:032x}") }.encode()).await;
+        if let Some(summary) = answers.into_iter().find_map(|(_, answer)| answer) {
+            history.lock().remember(Arc::new(summary));
+        }
     }
 
     /// What a request would find on the node that has the most of it, and why no more.
-    pub(super) async fn lookup_request(&self, asked: Body) -> Result<Value, String> {
+    pub(super) async fn lookup_request(&self, asked: HttpBody) -> Result<Lookup, Error> {
         let Request { spec, model, reading } = self.read_request(asked).await?;
         let (dispatcher, cache) = (self.bound(Some(&model))?, &self.dispatcher.journal().cache);
-        let (block_tokens, gone) = (dispatcher.model().layout.block_tokens, || format!("not found: tenant {:?}", spec.tenant));
+        let (block_tokens, gone) =
+            (dispatcher.model().layout.block_tokens, || Error::not_found(format!("tenant {:?}", spec.tenant)));
         let survey = dispatcher.gateway().survey(Instant::now(), &spec).ok_or_else(gone)?;
         let mut prompt = cache.prompt(&spec, &model, block_tokens, survey).ok_or_else(gone)?;
         let (block_tokens, tokens, holdings) = (u32::from(block_tokens), prompt.summary.tokens, &prompt.survey.holdings);
@@ -165,26 +146,29 @@ impl Admin {
         let cache_miss = cache.describe(&cache.explain(&prompt));
         let cluster = self.proposer.cluster.read();
         let nodes = holdings.iter().filter_map(|holding| {
-Some(json!({"name": cluster.node(holding.node)?.name, "cached_blocks": holding.blocks, "cached_tokens": holding.blocks * block_tokens}))
-});
-        let nodes: Vec<Value> = nodes.collect();
-        let found = json!({
-            "prompt_tokens": tokens, "block_tokens": block_tokens, "blocks": tokens / block_tokens, "nodes": nodes,
-            "cache_miss": cache_miss,
+            let name = cluster.node(holding.node)?.name.clone();
+            Some(CachedPrefix { name, cached_blocks: holding.blocks, cached_tokens: (holding.blocks * block_tokens) as usize })
         });
-        Ok(with(found, reading.view()))
+        Ok(Lookup {
+            prompt_tokens: tokens as usize,
+            block_tokens: block_tokens as usize,
+            blocks: (tokens / block_tokens) as usize,
+            nodes: nodes.collect(),
+            cache_miss: Some(cache_miss),
+            api: Some(reading.api),
+            refused: Some(reading.refused),
+        })
     }
 
-    pub(super) async fn read_request(&self, Body { request, tenant, model, api }: Body) -> Result<Request, String> {
-        let usage = |error: ApiError| format!("usage: --request: {}", error.message);
+    pub(super) async fn read_request(&self, HttpBody { request, tenant, model, api }: HttpBody) -> Result<Request, Error> {
+        let usage = |error: ApiError| Error::usage(format!("--request: {}", error.message));
         let api = api.as_deref().map(api_named).transpose()?;
         let tenant = tenant.unwrap_or_else(|| DEFAULT_TENANT.into());
         let tenant_key =
-            self.proposer.cluster.read().tenant(&tenant).copied().ok_or_else(|| format!("not found: tenant {tenant:?}"))?;
+            self.proposer.cluster.read().tenant(&tenant).copied().ok_or_else(|| Error::not_found(format!("tenant {tenant:?}")))?;
         let mut body = millrace_api::fields::parse(request.as_bytes(), request.len()).map_err(usage)?;
         let name = model.as_deref().or(adapters::model(&body).map_err(usage)?);
         let (served, adapter) = self.target(&tenant, name)?;
-        let takes_options = self.dispatcher.gateway().bind(&served, None).map_or(true, |bound| bound.speaks(Version::V3));
         let images_max = self.config.flags.api.limit_mm_per_prompt.unwrap_or(IMAGES_MAX);
         let (checkpoints, overrides, tokens_max) =
             (self.checkpoints.clone(), self.config.flags.api.overrides(), self.dispatcher.tokens_max());
@@ -192,13 +176,8 @@ Some(json!({"name": cluster.node(holding.node)?.name, "cached_blocks": holding.b
         let pixels_max = self.dispatcher.gateway().image_pixels_max(&served);
         let read = move || {
             let rules = Rules { checkpoint: &checkpoints[served.name()], model: served.name(), answer_max: 0, tokens_max };
-            let context = Context {
-                overrides,
-                block_tokens: served.declared.layout.block_tokens.into(),
-                takes_options,
-                pool_tokens,
-                ..rules.into()
-            };
+            let context =
+                Context { overrides, block_tokens: served.declared.layout.block_tokens.into(), pool_tokens, ..rules.into() };
             let first = api.unwrap_or_else(|| Api::of_body(&body));
             let mut attachments = take_images(rules.checkpoint, first, &mut body, images_max).map_err(usage)?;
             for attachment in &mut attachments {
@@ -214,7 +193,7 @@ Some(json!({"name": cluster.node(holding.node)?.name, "cached_blocks": holding.b
             set_adapter(&mut spec, adapter);
             Ok(Request { spec, model: served.name().to_owned(), reading })
         };
-        tokio::task::spawn_blocking(read).await.map_err(|error| error.to_string())?
+        tokio::task::spawn_blocking(read).await.map_err(Error::failed)?
     }
 }
 
@@ -240,12 +219,12 @@ fn describe_image(tenant: &str, Attachment { place, source, .. }: Attachment) ->
 
 /// Reads a body with `api`. Chat Completions and Messages look alike, so after a guess, a body that one of them refuses goes to
 /// the other.
-fn read_body(context: &Context, body: &Object, api: Api, is_guess: bool) -> Result<(Generation, Reading), String> {
+fn read_body(context: &Context, body: &Object, api: Api, is_guess: bool) -> Result<(Generation, Reading), Error> {
     let error = match api.read(context, body) {
-        Ok((generation, _)) => return Ok((generation, Reading { api, refused: None })),
+        Ok((generation, _)) => return Ok((generation, Reading { api: api_name(api).into(), refused: None })),
         Err(error) => error,
     };
-    let refusal = format!("usage: --request: the {} API refuses it: {}", api_name(api), error.message);
+    let refusal = Error::usage(format!("--request: the {} API refuses it: {}", api_name(api), error.message));
     // An API that finds the prompt too long has understood the body. The other could only accept it by ignoring a part.
     if !is_guess || error.code == "context_length_exceeded" {
         return Err(refusal);
@@ -256,16 +235,19 @@ fn read_body(context: &Context, body: &Object, api: Api, is_guess: bool) -> Resu
         Api::Completions | Api::Responses => return Err(refusal),
     };
     match other.read(context, body) {
-        Ok((generation, _)) => Ok((generation, Reading { api: other, refused: Some((api, error.message)) })),
-        Err(error) => Err(format!("{refusal}; so does the {} API: {}", api_name(other), error.message)),
+        Ok((generation, _)) => {
+            let refused = ApiRefusal { api: api_name(api).into(), message: error.message };
+            Ok((generation, Reading { api: api_name(other).into(), refused: Some(refused) }))
+        }
+        Err(error) => Err(refusal.with_note(&format!("; so does the {} API: {}", api_name(other), error.message))),
     }
 }
 
-fn api_named(name: &str) -> Result<Api, String> {
+fn api_named(name: &str) -> Result<Api, Error> {
     let found = APIS.into_iter().find(|(known, _)| *known == name);
     found
         .map(|(_, api)| api)
-        .ok_or_else(|| format!("usage: --api: expected chat, completions, messages or responses, not {name:?}"))
+        .ok_or_else(|| Error::usage(format!("--api: expected chat, completions, messages or responses, not {name:?}")))
 }
 
 fn api_name(api: Api) -> &'static str {

@@ -6,16 +6,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
+use millrace_admin::Error;
+use millrace_admin::report::{CacheReport, CurvePoint, ModelReport, ReportQuery, TenantReport, TierHits, Totals, Warning};
 use millrace_control::history::{Capacity, Doubt, Findings, Forecast, NodeCapacity, Reuses, Tally};
 use millrace_control::models::Served;
-use millrace_net::telemetry::trace::unix_ms;
+use millrace_telemetry::trace::unix_ms;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 
-use self::advice::{Advisor, Prices};
+use self::advice::Advisor;
 use super::Admin;
-use super::view::with;
+use super::peers::PeerRequest;
 use crate::journal::cache::Account;
 
 /// The curve has a point for each power of two in this range, times the present size.
@@ -25,28 +26,14 @@ const COUNT_REUSE_FACTOR: u32 = 200;
 /// Gateways that start within this time of each other have seen the same traffic.
 const START_SPREAD_MS: u64 = 5_000;
 
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
-#[serde(default)]
-pub(crate) struct Which {
-    pub(crate) model: Option<String>,
-    /// The report then has no curve, which is of all tenants.
-    pub(crate) tenant: Option<String>,
-    /// Only the rows of the gateway that is asked.
-    pub(crate) here: bool,
-    /// Only so many of the last milliseconds.
-    pub(crate) period_ms: Option<u64>,
-    pub(crate) prices: Prices,
-}
-
 /// One gateway's totals of one model, for one tenant or for all.
 #[derive(Deserialize, Serialize)]
-struct Row {
+pub(super) struct Row {
     model: String,
     tenant: Option<String>,
     totals: Tally,
-    /// The length of their period. Gateways of 0.4 send none, and count from their start.
-    #[serde(default)]
-    period_ms: Option<u64>,
+    /// The length of their period.
+    period_ms: u64,
 }
 
 /// The rows of all gateways together.
@@ -72,25 +59,19 @@ pub(super) struct Seen {
 #[derive(Default)]
 pub(super) struct Copies(Mutex<Option<(f64, Instant)>>);
 
-impl Which {
-    pub(super) fn takes(&self, model: &str, tenant: Option<&str>) -> bool {
-        self.model.as_ref().is_none_or(|own| own == model) && self.tenant.as_ref().is_none_or(|own| Some(own.as_str()) == tenant)
-    }
+/// Whether a query is about this model and tenant.
+pub(super) fn takes(query: &ReportQuery, model: &str, tenant: Option<&str>) -> bool {
+    query.model.as_ref().is_none_or(|own| own == model) && query.tenant.as_ref().is_none_or(|own| Some(own.as_str()) == tenant)
+}
 
-    fn start_ms(&self, now_ms: u64) -> u64 {
-        self.period_ms.map_or(0, |period_ms| now_ms.saturating_sub(period_ms))
-    }
-
-    /// This question for one other replica alone.
-    fn for_others(&self, name: &str) -> Value {
-        with(json!(self), json!({"q": name, "here": true}))
-    }
+fn start_ms(query: &ReportQuery, now_ms: u64) -> u64 {
+    query.period_ms.map_or(0, |period_ms| now_ms.saturating_sub(period_ms))
 }
 
 impl Sums {
     fn add(&mut self, rows: Vec<Row>) {
         for row in rows {
-            self.period_ms = self.period_ms.max(row.period_ms.unwrap_or(0));
+            self.period_ms = self.period_ms.max(row.period_ms);
             *self.totals.entry((row.model, row.tenant)).or_default() += &row.totals;
         }
     }
@@ -103,15 +84,12 @@ impl Sums {
 
 impl Admin {
     /// Sums of every gateway that answers; `missing` names the others.
-    pub(crate) async fn cache_report(&self, which: &Which) -> Result<Value, String> {
-        if which.here {
-            return Ok(json!(self.own_rows(which)));
-        }
+    pub(crate) async fn cache_report(&self, which: &ReportQuery) -> Result<CacheReport, Error> {
         self.check_which(which)?;
-        which.prices.check()?;
+        advice::check_prices(&which.prices)?;
         let (sums, seen, copies) = tokio::join!(self.sums(which), self.seen_by_all(which), self.copies());
         let mut models = Vec::new();
-        for served in self.models().iter().filter(|served| which.takes(served.name(), which.tenant.as_deref())) {
+        for served in self.models().iter().filter(|served| takes(which, served.name(), which.tenant.as_deref())) {
             // The gateway that has seen the most has run the longest, or has copied the longest history.
             let all = seen.iter().filter_map(|(_, seen)| seen.reuses.get(served.name()));
             let reuses = all.max_by_key(|reuses| reuses.requests()).cloned().unwrap_or_default();
@@ -119,51 +97,45 @@ impl Admin {
             let forecast = Forecast::new(reuses, &capacity);
             models.push(self.model_view(which, served, &sums, (&capacity, forecast.as_ref())));
         }
-        let tenants = sums
-            .totals
-            .iter()
-            .filter_map(|((model, tenant), totals)| Some(with(totals_view(model, totals), json!({"tenant": tenant.as_ref()?}))));
+        let tenants = sums.totals.iter().filter_map(|((model, tenant), totals)| {
+            Some(TenantReport { tenant: tenant.clone()?, totals: totals_view(model, totals) })
+        });
         let is_younger = |(_, seen): &&(String, Seen)| seen.uptime_ms + START_SPREAD_MS < sums.period_ms;
-        let restarted: Vec<&String> = seen.iter().filter(is_younger).map(|(name, _)| name).collect();
-        Ok(json!({
-            "missing": sums.missing, "restarted": restarted, "period_ms": sums.period_ms, "models": models,
-            "tenants": tenants.collect::<Vec<_>>(),
-        }))
+        let restarted = seen.iter().filter(is_younger).map(|(name, _)| name.clone()).collect();
+        Ok(CacheReport { tenants: tenants.collect(), missing: sums.missing, restarted, period_ms: sums.period_ms, models })
     }
 
-    pub(super) fn check_which(&self, which: &Which) -> Result<(), String> {
+    pub(super) fn check_which(&self, which: &ReportQuery) -> Result<(), Error> {
         self.check_filter(which.model.as_deref())?;
         let unknown = which.tenant.as_ref().filter(|name| self.proposer.cluster.read().tenant(name).is_none());
-        unknown.map_or(Ok(()), |name| Err(format!("not found: tenant {name:?}")))
+        unknown.map_or(Ok(()), |name| Err(Error::not_found(format!("tenant {name:?}"))))
     }
 
-    pub(super) fn own_reuses(&self, which: &Which) -> Seen {
+    pub(super) fn own_reuses(&self, which: &ReportQuery) -> Seen {
         let now_ms = unix_ms(Instant::now());
         let cache = &self.dispatcher.journal().cache;
         let mut seen = Seen { uptime_ms: now_ms.saturating_sub(cache.started_ms), ..Seen::default() };
-        for served in self.models().iter().filter(|served| which.takes(served.name(), None)) {
-            let reuses = cache.history.lock().curve(served.name()).map(|curve| curve.since(which.start_ms(now_ms)));
+        for served in self.models().iter().filter(|served| takes(which, served.name(), None)) {
+            let reuses = cache.history.lock().curve(served.name()).map(|curve| curve.since(start_ms(which, now_ms)));
             seen.reuses.extend(reuses.map(|reuses| (served.name().to_owned(), reuses)));
         }
         seen
     }
 
     /// With the name of each replica that answers.
-    async fn seen_by_all(&self, which: &Which) -> Vec<(String, Seen)> {
+    async fn seen_by_all(&self, which: &ReportQuery) -> Vec<(String, Seen)> {
         let mut all = vec![(self.config.flags.name.clone(), self.own_reuses(which))];
-        for (id, answer) in self.ask_others(which.for_others("cache_reuses")).await {
-            let seen = answer.and_then(|answer| Seen::deserialize(answer).ok());
+        for (id, seen) in self.ask_others(PeerRequest::CacheReuses(which.clone()).encode()).await {
             all.extend(seen.map(|seen| (self.config.replica_name(id), seen)));
         }
         all
     }
 
-    async fn sums(&self, which: &Which) -> Sums {
+    async fn sums(&self, which: &ReportQuery) -> Sums {
         let mut sums = Sums::default();
         sums.add(self.own_rows(which));
-        let has_period = |rows: &Vec<Row>| which.period_ms.is_none() || rows.iter().all(|row| row.period_ms.is_some());
-        for (id, answer) in self.ask_others(which.for_others("cache_report")).await {
-            match answer.and_then(|answer| Vec::<Row>::deserialize(answer).ok()).filter(has_period) {
+        for (id, answer) in self.ask_others(PeerRequest::CacheRows(which.clone()).encode()).await {
+            match answer {
                 Some(rows) => sums.add(rows),
                 None => sums.missing.push(self.config.replica_name(id)),
             }
@@ -171,16 +143,16 @@ impl Admin {
         sums
     }
 
-    fn own_rows(&self, which: &Which) -> Vec<Row> {
+    pub(super) fn own_rows(&self, which: &ReportQuery) -> Vec<Row> {
         let now_ms = unix_ms(Instant::now());
-        let is_wanted = |(model, id): &Account| which.takes(model, id.as_ref().map(|id| id.name.as_str()));
-        let totals = self.dispatcher.journal().cache.totals(which.start_ms(now_ms), is_wanted);
+        let is_wanted = |(model, id): &Account| takes(which, model, id.as_ref().map(|id| id.name.as_str()));
+        let totals = self.dispatcher.journal().cache.totals(start_ms(which, now_ms), is_wanted);
         let cluster = self.proposer.cluster.read();
         let mut rows = Vec::new();
         for ((model, id), (totals, first_ms)) in totals {
             // A deleted tenant's name may be another's by now.
             if id.as_ref().is_none_or(|id| cluster.tenant(&id.name).map(|key| key.owner()) == id.owner) {
-                rows.push(Row { model, tenant: id.map(|id| id.name), totals, period_ms: Some(now_ms.saturating_sub(first_ms)) });
+                rows.push(Row { model, tenant: id.map(|id| id.name), totals, period_ms: now_ms.saturating_sub(first_ms) });
             }
         }
         rows
@@ -221,7 +193,13 @@ impl Admin {
         (gpus / nodes.len().max(1) as f64).max(1.0)
     }
 
-    fn model_view(&self, which: &Which, served: &Arc<Served>, sums: &Sums, sizes: (&Capacity, Option<&Forecast>)) -> Value {
+    fn model_view(
+        &self,
+        which: &ReportQuery,
+        served: &Arc<Served>,
+        sums: &Sums,
+        sizes: (&Capacity, Option<&Forecast>),
+    ) -> ModelReport {
         let (capacity, forecast) = sizes;
         let totals = sums.totals.get(&(served.name().to_owned(), which.tenant.clone())).cloned().unwrap_or_default();
         let tenants = sums.tenants_of(served.name());
@@ -235,36 +213,47 @@ impl Admin {
             name: &|node| cache.node_name(node),
         };
         let findings = Findings::new(&totals, &tenants);
-        let view = totals_view(served.name(), &totals);
+        let mut report =
+            ModelReport { totals: totals_view(served.name(), &totals), money: advisor.money(), ..ModelReport::default() };
         if which.tenant.is_some() {
-            return with(view, advisor.view(&findings.advice()));
+            report.advice = advisor.advice(&findings.advice());
+            return report;
         }
-        let mut view = with(view, curve_view(capacity, forecast, &advisor.full_file_systems));
-        if let Some(warnings) = view["warnings"].as_array_mut() {
-            warnings.extend(self.working_set_warning(served.name()));
+
+        let mut warnings = forecast.map(|forecast| curve_warnings(forecast, &advisor.full_file_systems)).unwrap_or_default();
+        warnings.extend(self.working_set_warning(served.name()));
+        ModelReport {
+            curve: Some(forecast.map(|forecast| curve(capacity, forecast)).unwrap_or_default()),
+            hit_rate_max: Some(forecast.map(|forecast| forecast.hit_rate(f64::INFINITY))),
+            warnings: Some(warnings),
+            advice: advisor.advice(&findings.of_cluster(capacity, forecast).advice()),
+            ..report
         }
-        with(view, advisor.view(&findings.of_cluster(capacity, forecast).advice()))
     }
 }
 
-fn curve_view(capacity: &Capacity, forecast: Option<&Forecast>, full_file_systems: &[String]) -> Value {
-    let Some(forecast) = forecast else { return json!({"curve": [], "hit_rate_max": null, "warnings": []}) };
-    let point = |factor: f64| {
-        let (bytes, tokens) = ((capacity.bytes() * factor) as u64, (capacity.tokens() * factor) as u64);
-        json!({"factor": factor, "bytes": bytes, "tokens": tokens, "hit_rate": forecast.hit_rate(factor)})
+fn curve(capacity: &Capacity, forecast: &Forecast) -> Vec<CurvePoint> {
+    let point = |factor: f64| CurvePoint {
+        factor,
+        bytes: (capacity.bytes() * factor) as u64,
+        tokens: (capacity.tokens() * factor) as u64,
+        hit_rate: forecast.hit_rate(factor),
     };
-    let points: Vec<Value> = SIZE_POWERS.map(|power| point(2f64.powi(power))).collect();
-    let mut warnings: Vec<Value> = forecast.doubts().into_iter().map(doubt_view).collect();
+    SIZE_POWERS.map(|power| point(2f64.powi(power))).collect()
+}
+
+fn curve_warnings(forecast: &Forecast, full_file_systems: &[String]) -> Vec<Warning> {
+    let mut warnings = Vec::from_iter(forecast.doubts().into_iter().map(doubt_view));
     if !full_file_systems.is_empty() {
         let nodes = advice::listed(full_file_systems);
         let text =
             format!("The file system is full on {nodes}, so the cache is smaller than configured. The curve counts what fits.");
-        warnings.push(json!({"kind": "file_system_full", "text": text}));
+        warnings.push(Warning { kind: "file_system_full".into(), text });
     }
-    json!({"curve": points, "hit_rate_max": forecast.hit_rate(f64::INFINITY), "warnings": warnings})
+    warnings
 }
 
-fn doubt_view(doubt: Doubt) -> Value {
+fn doubt_view(doubt: Doubt) -> Warning {
     let (kind, text) = match doubt {
         Doubt::FewRequests { requests } => ("few_requests", format!("The prediction rests on too few requests: {requests}.")),
         Doubt::FarFromMeasured { predicted, measured } => {
@@ -276,17 +265,21 @@ fn doubt_view(doubt: Doubt) -> Value {
             ("far_from_measured", text)
         }
     };
-    json!({"kind": kind, "text": text})
+    Warning { kind: kind.into(), text }
 }
 
-fn totals_view(model: &str, totals: &Tally) -> Value {
-    let cached: u64 = totals.hit_tokens().map(|(_, tokens)| tokens).sum();
-    let saved_us: u64 = totals.saved_prefill_us().map(|(_, us)| us).sum();
+fn totals_view(model: &str, totals: &Tally) -> Totals {
+    let cached_tokens: u64 = totals.hit_tokens().map(|(_, tokens)| tokens).sum();
     let tiers = totals.hit_tokens().zip(totals.saved_prefill_us());
-    let tiers = tiers.map(|((tier, tokens), (_, us))| (tier, json!({"cached_tokens": tokens, "saved_prefill_us": us})));
-    json!({
-        "model": model, "requests": totals.requests, "prompt_tokens": totals.prompt_tokens, "cached_tokens": cached,
-        "hit_rate": (totals.prompt_tokens > 0).then(|| cached as f64 / totals.prompt_tokens as f64), "saved_prefill_us": saved_us,
-        "tiers": tiers.collect::<Value>(), "missed_tokens": totals.missed_tokens().collect::<Value>(),
-    })
+    let tiers = tiers.map(|((tier, cached_tokens), (_, saved_prefill_us))| (tier, TierHits { cached_tokens, saved_prefill_us }));
+    Totals {
+        model: model.to_owned(),
+        requests: totals.requests,
+        prompt_tokens: totals.prompt_tokens,
+        cached_tokens,
+        hit_rate: (totals.prompt_tokens > 0).then(|| cached_tokens as f64 / totals.prompt_tokens as f64),
+        saved_prefill_us: totals.saved_prefill_us().map(|(_, us)| us).sum(),
+        tiers: tiers.collect(),
+        missed_tokens: totals.missed_tokens().collect(),
+    }
 }

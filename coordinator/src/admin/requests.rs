@@ -2,14 +2,13 @@
 
 use std::time::Instant;
 
-use millrace_core::identity::Owner;
-use millrace_core::ids::NodeId;
-use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use millrace_admin::requests::{Lifted, RequestList, RequestRecord, RequestsQuery, WaitingFor};
+use millrace_admin::{Error, Request};
+use millrace_types::identity::Owner;
+use millrace_types::ids::NodeId;
 
 use super::Admin;
 use super::route::{decided, request_id};
-use super::view::with;
 use crate::journal::cache::miss;
 use crate::journal::{RECORDS_MAX, Record};
 use crate::tenant::TenantId;
@@ -20,81 +19,62 @@ const LISTED: usize = 20;
 const DETAILED_MAX: usize = 32;
 const SHORT_ID_DIGITS: usize = 8;
 
-/// Which requests.
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
-#[serde(default)]
-pub(crate) struct Which {
-    /// A response id, its last eight digits, or a trace id. The answer then has phases and attempts.
-    pub(crate) id: Option<String>,
-    pub(crate) tenant: Option<String>,
-    /// Which tenant of that name. The gateway that is asked tells the others, which may not have applied its creation yet.
-    pub(crate) owner: Option<u64>,
-    pub(crate) model: Option<String>,
-    pub(crate) limit: Option<usize>,
-    /// Only those that failed or were retried.
-    pub(crate) troubled: bool,
-    /// Only those that took at least so long.
-    pub(crate) slower_than_us: u64,
-    /// Only of the gateway that is asked.
-    pub(crate) here: bool,
-    /// Also the tenant's traffic of the last 15 minutes, as each gateway's buckets.
-    pub(crate) history: bool,
-}
-
-impl Which {
-    fn tenant(&self) -> Option<TenantId> {
-        Some(TenantId { name: self.tenant.clone()?, owner: self.owner.map(Owner) })
-    }
-}
-
 impl Admin {
     /// The newest requests of every gateway that answers, oldest first; `missing` names the others.
-    pub(crate) async fn requests(&self, which: &Which) -> Result<Value, String> {
+    pub(crate) async fn requests(&self, which: &RequestsQuery) -> Result<RequestList, Error> {
         let current = which.tenant.as_ref().and_then(|name| Some(self.proposer.cluster.read().tenant(name)?.owner().0));
-        let which = &Which { owner: which.owner.or(current), ..which.clone() };
+        let which = &RequestsQuery { owner: which.owner.or(current), ..which.clone() };
         let limit = if which.id.is_some() { DETAILED_MAX } else { which.limit.unwrap_or(LISTED).min(RECORDS_MAX) };
-        let (mut requests, mut missing) = (self.own_requests(which, limit)?, Vec::new());
-        let mut history = if which.history { self.dispatcher.journal().history(which.tenant().as_ref()) } else { Vec::new() };
+
+        let mut requests = self.own_requests(which, limit)?;
+        let mut history = if which.history { self.dispatcher.journal().history(tenant_of(which).as_ref()) } else { Vec::new() };
+        let mut missing = Vec::new();
         if !which.here {
             self.check_filter(which.model.as_deref())?;
-            for (id, answer) in self.ask_others(with(json!(which), json!({"q": "requests", "here": true}))).await {
-                history.extend(answer.iter().filter_map(|answer| answer["history"].as_array()).flatten().cloned());
-                match answer.as_ref().and_then(|answer| answer["requests"].as_array()) {
-                    Some(theirs) => requests.extend_from_slice(theirs),
+            let request = Request::Requests(RequestsQuery { here: true, ..which.clone() });
+            for (id, answer) in self.ask_others::<RequestList>(request.encode(false)).await {
+                match answer {
+                    Some(theirs) => {
+                        requests.extend(theirs.requests);
+                        history.extend(theirs.history.unwrap_or_default());
+                    }
                     None => missing.push(self.config.replica_name(id)),
                 }
             }
         }
         if let Some(id) = which.id.as_ref().filter(|_| requests.is_empty() && !which.here) {
             let unasked = if missing.is_empty() { String::new() } else { format!("; no answer from {}", missing.join(", ")) };
-            return Err(format!("not found: request {id:?}; each gateway keeps its last {RECORDS_MAX}{unasked}"));
+            return Err(Error::not_found(format!("request {id:?}; each gateway keeps its last {RECORDS_MAX}{unasked}")));
         }
-        requests.sort_by_key(|request| request["at_ms"].as_u64());
+
+        requests.sort_by_key(|request| request.at_ms);
         requests.drain(..requests.len().saturating_sub(limit));
-        let history = which.history.then(|| json!({"history": history}));
-        Ok(with(json!({"missing": missing, "requests": requests}), history.unwrap_or_default()))
+        Ok(RequestList { missing, requests, history: which.history.then_some(history) })
     }
 
     /// Every gateway keeps its own quarantine; `missing` names those that did not answer.
-    pub(super) async fn lift_quarantine(&self, id: &str, here: bool) -> Result<Value, String> {
+    pub(super) async fn lift_quarantine(&self, id: &str, here: bool) -> Result<Lifted, Error> {
         let mut lifted = self.dispatcher.gateway().routing.quarantine.lift(Instant::now(), request_id(id)?);
         let mut missing = Vec::new();
         if !here {
-            for (replica, answer) in self.ask_others(json!({"q": "lift_quarantine", "id": id, "here": true})).await {
-                lifted |= answer.as_ref().is_some_and(|answer| answer["lifted"] == true);
-                missing.extend(answer.is_none().then(|| self.config.replica_name(replica)));
+            let request = Request::LiftQuarantine { id: id.to_owned(), here: true };
+            for (replica, answer) in self.ask_others::<Lifted>(request.encode(false)).await {
+                match answer {
+                    Some(theirs) => lifted |= theirs.lifted,
+                    None => missing.push(self.config.replica_name(replica)),
+                }
             }
         }
         if !lifted && !here {
-            return Err(format!("not found: request {id:?} is not in quarantine; `millctl doctor` lists those that are"));
+            return Err(Error::not_found(format!("request {id:?} is not in quarantine; `millctl doctor` lists those that are")));
         }
-        Ok(json!({"id": id, "lifted": lifted, "missing": missing}))
+        Ok(Lifted { id: id.to_owned(), lifted, missing })
     }
 
-    fn own_requests(&self, which: &Which, limit: usize) -> Result<Vec<Value>, String> {
+    fn own_requests(&self, which: &RequestsQuery, limit: usize) -> Result<Vec<RequestRecord>, Error> {
         let short_id = which.id.as_deref().filter(|id| id.len() == SHORT_ID_DIGITS).and_then(|id| u32::from_str_radix(id, 16).ok());
         let id = which.id.as_deref().filter(|_| short_id.is_none()).map(request_id).transpose()?;
-        let tenant = which.tenant();
+        let tenant = tenant_of(which);
         let wanted = |record: &Record| {
             id.is_none_or(|id| record.has_id(id.0))
                 && short_id.is_none_or(|id| record.has_short_id(id))
@@ -108,16 +88,21 @@ impl Admin {
             |node: NodeId| names.iter().find(|(id, _)| *id == node).map_or_else(|| node.to_string(), |(_, name)| name.clone());
         let view = |record: &Record| {
             let wait = record.unplaced().find_map(|request| self.dispatcher.gateway().waits_for(request));
-            let waiting_for = wait.map(|(reason, node)| json!({"reason": reason.as_str(), "node": node.map(name)}));
-            let summary = with(record.summary(), json!({"gateway": self.config.flags.name, "waiting_for": waiting_for}));
-            let details = which.id.as_ref().map(|_| {
-let attempts = record.attempts(|route| decided(&route.decision, route.fallback, &name));
-json!({"phases": record.phases(), "attempts": attempts, "cache_miss": record.miss.as_ref().map(|own| miss::view(own, &name))})
-});
-            with(summary, details.unwrap_or_default())
+            let waiting_for = wait.map(|(reason, node)| WaitingFor { reason: reason.as_str().to_owned(), node: node.map(name) });
+            let mut shown = RequestRecord { gateway: self.config.flags.name.clone(), waiting_for, ..record.summary() };
+            if which.id.is_some() {
+                shown.phases = Some(record.phases());
+                shown.attempts = Some(record.attempts(|route| decided(&route.decision, route.fallback, &name)));
+                shown.cache_miss = Some(record.miss.as_ref().map(|own| miss::view(own, &name)));
+            }
+            shown
         };
         let mut requests = self.dispatcher.journal().newest(limit, wanted, view);
         requests.reverse();
         Ok(requests)
     }
+}
+
+fn tenant_of(query: &RequestsQuery) -> Option<TenantId> {
+    Some(TenantId { name: query.tenant.clone()?, owner: query.owner.map(Owner) })
 }

@@ -2,20 +2,22 @@
 
 use std::time::Instant;
 
+use millrace_admin::Error;
+use millrace_admin::prompt::{HttpBody, Prompt};
+use millrace_admin::routes::{
+    self, Correction, Cost, Decisions, DecisionsQuery, Explanation, HotPrefix, NodeVerdict, Placement, Reads,
+};
 use millrace_control::gateway::Gateway;
 use millrace_control::place::{Explained, Filter as NodeFilter, Verdict};
 use millrace_control::reads::ReadPlan;
+use millrace_control::route::policy::Fallback;
+use millrace_control::route::{Breakdown, Decision, NoPlace};
 use millrace_control::types::RequestSpec;
-use millrace_core::ids::{NodeId, RequestId};
-use millrace_core::route::policy::Fallback;
-use millrace_core::route::{Breakdown, Decision, NoPlace};
-use serde::Deserialize;
-use serde_json::{Map, Value, json};
+use millrace_types::ids::{NodeId, RequestId};
 
-use super::prompts::{Body, Request};
-use super::view::with;
-use super::{Admin, Text};
-use crate::dispatch::decisions::{Entry, Filter};
+use super::Admin;
+use super::prompts::Request;
+use millrace_control::decisions::{Entry, Filter};
 
 /// Decisions that one answer may hold.
 pub const DECISIONS_LISTED_MAX: usize = 1000;
@@ -25,98 +27,96 @@ const DECISIONS_LISTED: usize = 20;
 /// Nodes that an error names for each reason.
 const NODES_NAMED_MAX: usize = 3;
 
-/// Which decisions.
-#[derive(Clone, Debug, Default, Deserialize)]
-pub(super) struct Which {
-    /// Only what changed after this time, milliseconds since 1970: with the last answer's `until`, a poll sees each change.
-    since: Option<u64>,
-    /// The newest so many; at most [`DECISIONS_LISTED_MAX`].
-    limit: Option<usize>,
-    /// Only of this request, 32 hexadecimal digits, with or without what the API puts before them.
-    request: Option<String>,
-    /// Only for this model.
-    model: Option<String>,
-    /// Only of the gateway that is asked, not of all.
-    #[serde(default)]
-    here: bool,
-}
-
 impl Admin {
-    pub(super) fn route_explain(&self, text: &Text) -> Result<Value, String> {
-        let (dispatcher, spec) = self.request_for(text)?;
+    pub(super) fn route_explain(&self, prompt: &Prompt) -> Result<Explanation, Error> {
+        let (dispatcher, spec) = self.request_for(prompt)?;
         self.explain(dispatcher.gateway(), spec)
     }
 
     /// Explains the first prompt of an API request's body.
-    pub(super) async fn route_explain_request(&self, body: Body) -> Result<Value, String> {
+    pub(super) async fn route_explain_request(&self, body: HttpBody) -> Result<Explanation, Error> {
         let Request { spec, model, reading } = self.read_request(body).await?;
-        Ok(with(self.explain(self.bound(Some(&model))?.gateway(), spec)?, reading.view()))
+        let explanation = self.explain(self.bound(Some(&model))?.gateway(), spec)?;
+        Ok(Explanation { api: Some(reading.api), refused: Some(reading.refused), ..explanation })
     }
 
-    fn explain(&self, bound: &Gateway, spec: RequestSpec) -> Result<Value, String> {
-        let Explained { preview: explained, verdicts, .. } =
-            bound.explain_request(Instant::now(), spec).map_err(|error| error.to_string())?;
-        let route = explained.route.as_ref().map_err(|error| no_place(error, &verdicts))?;
+    fn explain(&self, bound: &Gateway, spec: RequestSpec) -> Result<Explanation, Error> {
+        let Explained { preview: explained, verdicts, .. } = bound.explain_request(Instant::now(), spec).map_err(Error::failed)?;
+        let route = explained.route.as_ref().map_err(|error| Error::failed(no_place(error, &verdicts)))?;
         let name = |node: NodeId| {
             let known = explained.nodes.iter().find(|n| n.node == node).map(|n| n.name.clone());
             known.unwrap_or_else(|| node.to_string())
         };
-        let gateway = &self.config.flags.name;
-        let about = json!({"prompt_tokens": explained.prompt_tokens, "hot": hot(explained.hot), "gateway": gateway, "reads": reads(&route.reads, &name)});
-        let roles = super::roles::explained(bound);
-        let nodes: Vec<Value> = verdicts.iter().map(verdict).collect();
-        Ok(with(with(decided(&route.decision, route.fallback, &name), about), json!({"roles": roles, "nodes": nodes})))
+        Ok(Explanation {
+            placement: decided(&route.decision, route.fallback, &name),
+            prompt_tokens: explained.prompt_tokens,
+            hot: explained.hot.map(hot_prefix),
+            gateway: self.config.flags.name.clone(),
+            reads: reads(&route.reads, &name),
+            roles: super::roles::explained(bound),
+            nodes: verdicts.iter().map(verdict).collect(),
+            api: None,
+            refused: None,
+        })
     }
 
     /// The decisions of every gateway that answers, oldest first; `missing` names those that do not.
-    pub(super) async fn route_decisions(&self, which: &Which) -> Result<Value, String> {
-        let limit = which.limit.unwrap_or(DECISIONS_LISTED).min(DECISIONS_LISTED_MAX);
-        let (mut decisions, mut missing) = (self.own_decisions(which, limit)?, Vec::new());
-        if !which.here {
-            self.check_filter(which.model.as_deref())?;
-            let query = json!({
-                "q": "route_decisions", "here": true, "since": which.since, "limit": limit, "request": which.request, "model": which.model,
-            });
-            for (id, answer) in self.ask_others(query).await {
-                match answer.as_ref().and_then(|answer| answer["decisions"].as_array()) {
-                    Some(theirs) => decisions.extend_from_slice(theirs),
+    pub(super) async fn route_decisions(&self, query: &DecisionsQuery) -> Result<Decisions, Error> {
+        let limit = query.limit.unwrap_or(DECISIONS_LISTED).min(DECISIONS_LISTED_MAX);
+        let mut decisions = self.own_decisions(query, limit)?;
+        let mut missing = Vec::new();
+        if !query.here {
+            self.check_filter(query.model.as_deref())?;
+            let request = millrace_admin::Request::RouteDecisions(DecisionsQuery { here: true, ..query.clone() });
+            for (id, answer) in self.ask_others::<Decisions>(request.encode(false)).await {
+                match answer {
+                    Some(theirs) => decisions.extend(theirs.decisions),
                     None => missing.push(self.config.replica_name(id)),
                 }
             }
         }
-        decisions.sort_by_key(|d| (d["at_ms"].as_u64(), d["gateway"].as_str().map(str::to_owned), d["no"].as_u64()));
+
+        decisions.sort_by(|a, b| (a.at_ms, &a.gateway, a.no).cmp(&(b.at_ms, &b.gateway, b.no)));
         decisions.drain(..decisions.len().saturating_sub(limit));
-        let until = decisions.iter().filter_map(|d| d["changed_ms"].as_u64()).max().or(which.since).unwrap_or(0);
-        Ok(json!({"until": until, "missing": missing, "decisions": decisions}))
+        let until = decisions.iter().map(|decision| decision.changed_ms).max().or(query.since).unwrap_or(0);
+        Ok(Decisions { until, missing, decisions })
     }
 
-    fn own_decisions(&self, which: &Which, limit: usize) -> Result<Vec<Value>, String> {
-        let mut filter = Filter::default();
-        filter.request = which.request.as_deref().map(request_id).transpose()?;
-        (filter.model, filter.since_ms) = (which.model.as_deref(), which.since.unwrap_or(0));
+    fn own_decisions(&self, query: &DecisionsQuery, limit: usize) -> Result<Vec<routes::Decision>, Error> {
+        let request = query.request.as_deref().map(request_id).transpose()?;
+        let filter = Filter { request, model: query.model.as_deref(), since_ms: query.since.unwrap_or(0) };
         let entries = self.dispatcher.decisions().find(&filter, limit);
         let cluster = self.proposer.cluster.read();
         let name = |node: NodeId| cluster.node(node).map_or_else(|| node.to_string(), |n| n.name.clone());
         Ok(entries.iter().map(|entry| self.recorded(entry, &name)).collect())
     }
 
-    fn recorded(&self, Entry { model, fallback, record, .. }: &Entry, name: &impl Fn(NodeId) -> String) -> Value {
-        let placed = match &record.placed {
-            Ok(decision) => decided(decision, *fallback, name),
-            Err(reason) => json!({"refused": reason.to_string()}),
-        };
-        let about = json!({
-            "no": record.no, "gateway": self.config.flags.name, "at_ms": record.at_ms, "changed_ms": record.changed_ms,
-            "request": RequestId(record.answer).to_string(), "attempt": record.attempt.attempt, "prompt_tokens": record.tokens,
-            "max_new": record.max_new, "hot": hot(record.hot), "observed": record.observed, "model": model,
-        });
-        with(placed, about)
+    fn recorded(&self, Entry { model, fallback, record }: &Entry, name: &impl Fn(NodeId) -> String) -> routes::Decision {
+        routes::Decision {
+            placement: record.placed.as_ref().map(|decision| decided(decision, *fallback, name)).unwrap_or_default(),
+            refused: record.placed.as_ref().err().map(ToString::to_string),
+            no: record.no,
+            gateway: self.config.flags.name.clone(),
+            at_ms: record.at_ms,
+            changed_ms: record.changed_ms,
+            request: RequestId(record.answer).to_string(),
+            attempt: record.attempt.attempt,
+            prompt_tokens: record.tokens,
+            max_new: record.max_new,
+            hot: record.hot.map(hot_prefix),
+            observed: record.observed,
+            model: model.clone(),
+        }
     }
 }
 
-fn verdict(Verdict { name, cached_blocks, filter, .. }: &Verdict) -> Value {
-    let reason = filter.map(|filter| filter.to_string());
-    json!({"name": name, "cached_blocks": cached_blocks, "filter": filter.map(NodeFilter::name), "reason": reason})
+fn verdict(Verdict { name, cached_blocks, filter }: &Verdict) -> NodeVerdict {
+    NodeVerdict {
+        name: name.clone(),
+        cached_blocks: *cached_blocks,
+        filter: filter.map(|filter| filter.name().to_owned()),
+        reason: filter.map(|filter| filter.to_string()),
+    }
 }
 
 /// The router's error, and the nodes that each filter has ruled out.
@@ -139,68 +139,83 @@ fn no_place(error: &NoPlace, verdicts: &[Verdict]) -> String {
 }
 
 /// The request that the id of a request or of its response names.
-pub(super) fn request_id(text: &str) -> Result<RequestId, String> {
+pub(super) fn request_id(text: &str) -> Result<RequestId, Error> {
     let id = millrace_api::request_id::parse(text);
-    id.map(RequestId).ok_or_else(|| format!("usage: {text:?} is not a request's id: 32 hexadecimal digits"))
+    id.map(RequestId).ok_or_else(|| Error::usage(format!("{text:?} is not a request's id: 32 hexadecimal digits")))
 }
 
-pub(super) fn decided(decision: &Decision, fallback: Option<Fallback>, name: &impl Fn(NodeId) -> String) -> Value {
-    let alternative = |other: &millrace_core::route::Alternative| {
-        let (prefill, decode) = (name(other.prefill), other.decode.map(name));
-        json!({"prefill": prefill, "decode": decode, "total_us": other.cost.total_us(), "cost": cost(&other.cost)})
-    };
-    let reason = reason(decision, name);
-    json!({
-        "prefill": name(decision.prefill),
-        "decode": decision.decode.map(name),
-        "prefill_cached_blocks": decision.prefill_cached_blocks,
-        "decode_cached_blocks": decision.decode_cached_blocks,
-        "cost": cost(&decision.cost),
-        "reason": fallback.map_or(reason.clone(), |fallback| format!("aggregated despite --route split, because {fallback}; {reason}")),
-        "fallback": fallback.map(Fallback::as_str),
-        "correction": {
-            "prefill": factor(decision.prefill_speed.correction.prefill),
-            "handover": factor(decision.prefill_speed.correction.handover),
-            "step": factor(decision.decode_speed.correction.step),
+pub(super) fn decided(decision: &Decision, fallback: Option<Fallback>, name: &impl Fn(NodeId) -> String) -> Placement {
+    let alternatives = decision.alternatives.iter().map(|other| routes::Alternative {
+        prefill: name(other.prefill),
+        decode: other.decode.map(name),
+        total_us: other.cost.total_us(),
+        cost: cost(&other.cost),
+    });
+    let mut reason = reason(decision, name);
+    if let Some(fallback) = fallback {
+        reason = format!("aggregated despite --route split, because {fallback}; {reason}");
+    }
+    Placement {
+        prefill: name(decision.prefill),
+        decode: decision.decode.map(name),
+        prefill_cached_blocks: decision.prefill_cached_blocks,
+        decode_cached_blocks: decision.decode_cached_blocks,
+        cost: cost(&decision.cost),
+        reason,
+        fallback: fallback.map(|fallback| fallback.as_str().to_owned()),
+        correction: Correction {
+            prefill: factor(decision.prefill_speed.correction.prefill),
+            handover: factor(decision.prefill_speed.correction.handover),
+            step: factor(decision.decode_speed.correction.step),
         },
-        "alternatives": decision.alternatives.iter().map(alternative).collect::<Vec<_>>(),
-    })
+        alternatives: alternatives.collect(),
+    }
 }
 
-/// Where the prefill node would get cached blocks; null if it reports no tiers.
-fn reads(plan: &ReadPlan, name: &impl Fn(NodeId) -> String) -> Value {
-    let Some(reach) = plan.reach else { return Value::Null };
+/// Where the prefill node would get cached blocks; `None` if it reports no tiers.
+fn reads(plan: &ReadPlan, name: &impl Fn(NodeId) -> String) -> Option<Reads> {
+    let reach = plan.reach?;
     let path = plan.decode_percent.map(|percent| match percent {
         0 => "prefill",
         100 => "decode",
         _ => "both",
     });
-    json!({
-        "memory_blocks": reach.memory_blocks, "disk_blocks": reach.disk_blocks, "peer_blocks": reach.peer_blocks,
-        "peer": reach.holder.map(name), "load_us": reach.load_us, "recompute_us": reach.recompute_us,
-        "shared_path": path, "decode_percent": plan.decode_percent,
-        "prefill_queued_bytes": plan.queued_bytes[0], "decode_queued_bytes": plan.queued_bytes[1],
+    Some(Reads {
+        memory_blocks: reach.memory_blocks,
+        disk_blocks: reach.disk_blocks,
+        peer_blocks: reach.peer_blocks,
+        peer: reach.holder.map(name),
+        load_us: reach.load_us,
+        recompute_us: reach.recompute_us,
+        shared_path: path.map(str::to_owned),
+        decode_percent: plan.decode_percent,
+        prefill_queued_bytes: plan.queued_bytes[0],
+        decode_queued_bytes: plan.queued_bytes[1],
     })
 }
 
-fn factor(ratio: millrace_core::route::correct::Ratio) -> f64 {
+fn factor(ratio: millrace_control::route::correct::Ratio) -> f64 {
     ratio.in_1024ths() as f64 / 1024.0
 }
 
-/// Terms in the order in which they add up to the total; `spread` is taken off.
-fn cost(cost: &Breakdown) -> Value {
-    let mut fields = Map::from_iter([("total_us".to_owned(), json!(cost.total_us()))]);
-    for (term, us) in cost.terms() {
-        let value = if term == "spread" { json!(-(us.min(i64::MAX as u64) as i64)) } else { json!(us) };
-        fields.insert(format!("{term}_us"), value);
+fn cost(cost: &Breakdown) -> Cost {
+    Cost {
+        total_us: cost.total_us(),
+        queue_us: cost.queue_us,
+        prefill_us: cost.prefill_us,
+        tail_us: cost.tail_us,
+        wait_us: cost.wait_us,
+        decode_us: cost.decode_us,
+        harm_us: cost.harm_us,
+        slo_us: cost.slo_us,
+        spread_us: -i64::try_from(cost.spread_us).unwrap_or(i64::MAX),
+        ttft_us: cost.ttft_us,
+        tpot_us: cost.tpot_us,
     }
-    fields.insert("ttft_us".into(), json!(cost.ttft_us));
-    fields.insert("tpot_us".into(), json!(cost.tpot_us));
-    Value::Object(fields)
 }
 
-fn hot(hot: Option<millrace_core::route::hot::Hot>) -> Value {
-    hot.map_or(Value::Null, |hot| json!({"blocks": hot.blocks, "requests": hot.requests}))
+const fn hot_prefix(hot: millrace_control::route::hot::Hot) -> HotPrefix {
+    HotPrefix { blocks: hot.blocks, requests: hot.requests }
 }
 
 /// Why this plan, in words.
@@ -260,7 +275,9 @@ fn tenths_ms(us: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::route::{Alternative, Speed};
+    use millrace_control::route::{Alternative, Speed};
+
+    use millrace_admin::ErrorKind;
 
     use super::*;
 
@@ -299,14 +316,14 @@ mod tests {
     fn a_fallback_comes_first_in_the_reason() {
         let shown = |fallback| decided(&Decision { decode: None, ..decision() }, fallback, &|node| format!("n{node}"));
         let fallen = shown(Some(Fallback::NoPrefillNode));
-        assert_eq!((&fallen["fallback"], &shown(None)["fallback"]), (&json!("no_prefill_node"), &Value::Null));
-        let reason = fallen["reason"].as_str().unwrap();
+        assert_eq!((fallen.fallback.as_deref(), shown(None).fallback), (Some("no_prefill_node"), None));
+        let reason = fallen.reason;
         assert!(reason.starts_with("aggregated despite --route split, because no prefill node is usable; cheapest"), "{reason}");
     }
 
     #[test]
     fn terms_add_up_as_they_are_printed() {
-        let value = cost(&Breakdown { spread_us: 30_000, ..decision().cost });
+        let value = serde_json::to_value(cost(&Breakdown { spread_us: 30_000, ..decision().cost })).unwrap();
         let terms = ["queue", "prefill", "tail", "wait", "decode", "harm", "slo", "spread"];
         let sum: i64 = terms.iter().filter_map(|term| value[format!("{term}_us")].as_i64()).sum();
         assert_eq!((value["total_us"].as_i64(), value["spread_us"].as_i64()), (Some(sum), Some(-30_000)));
@@ -317,7 +334,7 @@ mod tests {
         let digits = "000000000000000000000000000000ff";
         assert_eq!(request_id(digits), Ok(RequestId(255)));
         assert_eq!(request_id(&format!("chatcmpl-{digits}")), Ok(RequestId(255)));
-        assert!(request_id("ff").unwrap_err().starts_with("usage:"));
+        assert_eq!(request_id("ff").unwrap_err().kind, ErrorKind::Usage);
         assert!(request_id("").is_err());
     }
 }

@@ -3,36 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use millrace_admin::health::Wait;
+use millrace_admin::members::Member;
+use millrace_admin::tenants::TenantShare;
 
 use super::Admin;
-use crate::journal::Recent;
 
 /// The tenants in an answer. Those with the most engine time are kept.
 const TENANTS_MAX: usize = 64;
-
-/// One tenant, at one gateway or at all.
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
-#[serde(default)]
-pub(super) struct TenantShare {
-    name: String,
-    weight: u32,
-    /// Its engine time in about the last 10 s. Each gateway knows that of all gateways.
-    engine_us: u64,
-    running: u64,
-    waiting: u64,
-    last_minute: Recent,
-}
-
-/// The requests of one model that wait at a gateway for the same reason. The flex tier is left out, since it has asked to wait.
-#[derive(Clone, Debug, Serialize)]
-pub(super) struct Wait {
-    model: String,
-    reason: &'static str,
-    requests: u64,
-    oldest_us: u64,
-}
 
 impl Admin {
     /// The tenants and the waits of this gateway.
@@ -49,7 +27,7 @@ impl Admin {
             for (reason, stats) in queue.by_reason {
                 waits.push(Wait {
                     model: model.clone(),
-                    reason: reason.as_str(),
+                    reason: reason.as_str().to_owned(),
                     requests: stats.waiting,
                     oldest_us: stats.oldest_us,
                 });
@@ -69,12 +47,12 @@ impl Admin {
     }
 }
 
-/// The tenants of all gateways. A member that is unreachable, or of release 0.8 or older, has no figures.
-pub(super) fn of_cluster(members: &[Value]) -> Vec<TenantShare> {
+/// The tenants of all gateways. A member that is unreachable has no figures.
+pub(super) fn of_cluster(members: &[Member]) -> Vec<TenantShare> {
     let mut tenants: BTreeMap<String, TenantShare> = BTreeMap::new();
-    for own in members.iter().flat_map(|member| Vec::<TenantShare>::deserialize(&member["tenants"]).unwrap_or_default()) {
+    for own in members.iter().flat_map(|member| &member.health.tenants) {
         let sum = tenants.entry(own.name.clone()).or_default();
-        sum.name = own.name;
+        sum.name.clone_from(&own.name);
         sum.weight = own.weight;
         sum.engine_us = sum.engine_us.max(own.engine_us);
         sum.running += own.running;

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use data_encoding::HEXLOWER;
+use millrace_admin::Error;
+use millrace_admin::snapshot::{Opened, Piece, SnapshotRequest};
 use parking_lot::Mutex;
-use serde::Deserialize;
-use serde_json::{Value, json};
 
-use super::Admin;
+use super::{Admin, encode};
 
 /// Saves at a time; one more is refused, because each keeps a whole state in memory.
 pub const SAVES_MAX: usize = 2;
@@ -17,18 +17,6 @@ pub const SAVES_MAX: usize = 2;
 pub const PIECE_BYTES_MAX: usize = 1 << 20;
 /// A save that nobody asks about for so long is forgotten.
 const IDLE_MAX: Duration = Duration::from_secs(60);
-
-/// A question. Its JSON has `"op"`: the variant in snake case.
-#[derive(Debug, Deserialize)]
-#[serde(tag = "op", rename_all = "snake_case")]
-pub(super) enum SnapshotQuery {
-    /// Keep the state as it is now.
-    Open,
-    /// A piece of what is kept.
-    Read { id: u64, offset: u64 },
-    /// Forget it.
-    Close { id: u64 },
-}
 
 struct Kept {
     state: Arc<Vec<u8>>,
@@ -41,10 +29,12 @@ pub(super) struct Saves(Arc<Mutex<BTreeMap<u64, Kept>>>);
 
 impl Saves {
     /// Keeps a place, then what `make` gives there.
-    fn keep(&self, id: u64, now: Instant) -> Result<(), String> {
+    fn keep(&self, id: u64, now: Instant) -> Result<(), Error> {
         let mut kept = self.0.lock();
         if kept.len() >= SAVES_MAX {
-            return Err(format!("conflict: {SAVES_MAX} saves are under way already; an idle one is forgotten after a minute"));
+            return Err(Error::conflict(format!(
+                "{SAVES_MAX} saves are under way already; an idle one is forgotten after a minute"
+            )));
         }
         kept.insert(id, Kept { state: Arc::default(), used: now });
         Ok(())
@@ -77,20 +67,21 @@ impl Saves {
 }
 
 impl Admin {
-    pub(super) async fn snapshot(&self, query: SnapshotQuery) -> Result<Value, String> {
-        let unknown = || "not found: that save is not kept here any more".to_owned();
-        match query {
-            SnapshotQuery::Open => self.open_save().await,
-            SnapshotQuery::Read { id, offset } => {
+    pub(super) async fn snapshot(&self, request: SnapshotRequest) -> Result<String, Error> {
+        let unknown = || Error::not_found("that save is not kept here any more");
+        match request {
+            SnapshotRequest::Open => Ok(encode(&self.open_save().await?)),
+            SnapshotRequest::Read { id, offset } => {
                 let state = self.saves.get(id, Instant::now()).ok_or_else(unknown)?;
-                let rest = usize::try_from(offset).ok().and_then(|offset| state.get(offset..)).ok_or("usage: offset")?;
-                Ok(json!({"data": HEXLOWER.encode(&rest[..rest.len().min(PIECE_BYTES_MAX)])}))
+                let rest =
+                    usize::try_from(offset).ok().and_then(|offset| state.get(offset..)).ok_or_else(|| Error::usage("offset"))?;
+                Ok(encode(&Piece { data: HEXLOWER.encode(&rest[..rest.len().min(PIECE_BYTES_MAX)]) }))
             }
-            SnapshotQuery::Close { id } => self.saves.forget(id).then(|| json!({})).ok_or_else(unknown),
+            SnapshotRequest::Close { id } => self.saves.forget(id).then(|| encode(&())).ok_or_else(unknown),
         }
     }
 
-    async fn open_save(&self) -> Result<Value, String> {
+    async fn open_save(&self) -> Result<Opened, Error> {
         let id: u64 = rand::random::<u64>() >> 12; // a number that JSON readers do not round
         self.saves.keep(id, Instant::now())?;
         // When no quorum vouches for the state, what is applied here is saved all the same.
@@ -100,9 +91,9 @@ impl Admin {
         let written = tokio::task::spawn_blocking(move || cluster.snapshot()).await;
         let state = written.map_err(|error| {
             self.saves.forget(id);
-            format!("the state cannot be written: {error}")
+            Error::failed(format!("the state cannot be written: {error}"))
         })?;
-        let bytes = state.len();
+        let bytes = state.len() as u64;
         self.saves.fill(id, state, Instant::now());
         let saves = self.saves.clone();
         tokio::spawn(async move {
@@ -110,20 +101,28 @@ impl Admin {
                 tokio::time::sleep(IDLE_MAX).await;
             }
         });
-        let (cluster, replica) = (&self.config.flags.cluster, &self.config.flags.name);
-        Ok(json!({"id": id, "cluster": cluster, "replica": replica, "applied": applied, "fresh": fresh, "bytes": bytes}))
+        Ok(Opened {
+            id,
+            cluster: self.config.flags.cluster.clone(),
+            replica: self.config.flags.name.clone(),
+            applied,
+            fresh,
+            bytes,
+        })
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use millrace_admin::ErrorKind;
+
     use super::*;
 
     #[test]
     fn saves_are_few_and_idle_ones_are_forgotten() {
         let (saves, now) = (Saves::default(), Instant::now());
         (0..SAVES_MAX as u64).for_each(|id| saves.keep(id, now).unwrap());
-        assert!(saves.keep(9, now).unwrap_err().starts_with("conflict:"));
+        assert_eq!(saves.keep(9, now).unwrap_err().kind, ErrorKind::Conflict);
         saves.fill(0, vec![1, 2], now);
         assert_eq!(*saves.get(0, now + IDLE_MAX / 2).unwrap(), [1, 2]);
         assert!(saves.forget_idle(1, now + IDLE_MAX) && !saves.forget_idle(0, now + IDLE_MAX));

@@ -4,14 +4,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use millrace_admin::Error;
+use millrace_admin::usage::{COLUMNS, Usage, UsageQuery, UsageRow};
+use millrace_cluster::cluster::usage::{Account, Amounts, Quantity};
 use millrace_control::account_names;
-use millrace_core::cluster::usage::{Account, Amounts, Quantity};
-use serde::Deserialize;
-use serde_json::{Value, json};
 use time::Date;
 use time::macros::{date, format_description};
 
 use super::Admin;
+use super::peers::PeerRequest;
 use crate::accounting::today;
 
 /// The period without `since`, today included.
@@ -22,53 +23,33 @@ const ROWS_MAX: usize = 30_000;
 const REPORT_WAIT_MAX: Duration = Duration::from_secs(2);
 const EPOCH: Date = date!(1970 - 01 - 01);
 const KIB_SECONDS_PER_GIB_HOUR: f64 = 1024.0 * 1024.0 * 3600.0;
-const COLUMNS: [&str; 5] = ["day", "tenant", "key", "model", "tier"];
 
-/// Which rows, and by which of [`COLUMNS`] they are summed.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct Which {
-    /// Includes the deleted tenants of this name.
-    pub tenant: Option<String>,
-    /// For a tenant that asks for itself: the name of its own rows in the ledger.
-    #[serde(skip)]
-    pub account: Option<String>,
-    pub model: Option<String>,
-    /// Days in UTC, both included.
-    pub since: Option<String>,
-    pub until: Option<String>,
-    /// All columns if there is none.
-    pub by: Vec<String>,
+/// Reads the query of a URL.
+pub(crate) fn query_of_parameters(parameters: &str) -> Result<UsageQuery, Error> {
+    let mut query = UsageQuery::default();
+    for (name, value) in form_urlencoded::parse(parameters.as_bytes()) {
+        match &*name {
+            "tenant" => query.tenant = Some(value.into()),
+            "model" => query.model = Some(value.into()),
+            "since" => query.since = Some(value.into()),
+            "until" => query.until = Some(value.into()),
+            "by" => query.by.extend(value.split(',').map(String::from)),
+            _ => return Err(Error::usage(format!("unknown parameter {name:?}; there are since, until, by, model and tenant"))),
+        }
+    }
+    Ok(query)
 }
 
-impl Which {
-    /// From the query of a URL.
-    pub(crate) fn of_parameters(query: &str) -> Result<Self, String> {
-        let mut which = Self::default();
-        for (name, value) in form_urlencoded::parse(query.as_bytes()) {
-            match &*name {
-                "tenant" => which.tenant = Some(value.into()),
-                "model" => which.model = Some(value.into()),
-                "since" => which.since = Some(value.into()),
-                "until" => which.until = Some(value.into()),
-                "by" => which.by.extend(value.split(',').map(String::from)),
-                _ => return Err(format!("unknown parameter {name:?}; there are since, until, by, model and tenant")),
-            }
-        }
-        Ok(which)
-    }
-
-    fn includes(&self, account: &Account) -> bool {
-        self.tenant.as_ref().is_none_or(|tenant| tenant == account_names::tenant_name(&account.tenant))
-            && self.account.as_ref().is_none_or(|own| *own == account.tenant)
-            && self.model.as_ref().is_none_or(|model| *model == account.model)
-    }
+fn includes(query: &UsageQuery, account: &Account) -> bool {
+    query.tenant.as_ref().is_none_or(|tenant| tenant == account_names::tenant_name(&account.tenant))
+        && query.account.as_ref().is_none_or(|own| *own == account.tenant)
+        && query.model.as_ref().is_none_or(|model| *model == account.model)
 }
 
 impl Admin {
     /// Has every gateway report first, and names those that could not.
-    pub(super) async fn usage(&self, which: &Which) -> Result<Value, String> {
-        let query = &json!({"q": "report_usage"}).to_string();
+    pub(super) async fn usage(&self, which: &UsageQuery) -> Result<Usage, Error> {
+        let query = &PeerRequest::ReportUsage.encode();
         let ask = |(id, place): (_, crate::roster::Place)| async move {
             self.proposer.replicas.query(id, query.clone(), REPORT_WAIT_MAX).await.is_err().then_some(place.name)
         };
@@ -77,20 +58,19 @@ impl Admin {
         let has_reported = matches!(own, Ok(Ok(()))) && self.freshen().await.is_ok();
 
         let own = (!has_reported).then(|| self.config.flags.name.clone());
-        let mut answer = self.usage_rows(which)?;
-        answer["unreported_gateways"] = own.into_iter().chain(others.into_iter().flatten()).collect();
-        Ok(answer)
+        let unreported = own.into_iter().chain(others.into_iter().flatten());
+        Ok(Usage { unreported_gateways: Some(unreported.collect()), ..self.usage_rows(which)? })
     }
 
     /// What this replica has applied. O(rows of the period).
-    pub(crate) fn usage_rows(&self, which: &Which) -> Result<Value, String> {
+    pub(crate) fn usage_rows(&self, which: &UsageQuery) -> Result<Usage, Error> {
         if let Some(unknown) = which.by.iter().find(|column| !COLUMNS.contains(&column.as_str())) {
-            return Err(format!("usage: by: {unknown:?} is none of {}", COLUMNS.join(", ")));
+            return Err(Error::usage(format!("by: {unknown:?} is none of {}", COLUMNS.join(", "))));
         }
         let until = which.until.as_deref().map_or(Ok(today()), |text| day_number("until", text))?;
         let since = which.since.as_deref().map_or(Ok(until.saturating_sub(DEFAULT_DAYS - 1)), |text| day_number("since", text))?;
         if since > until {
-            return Err(format!("usage: since: {} is after {}", day_name(since), day_name(until)));
+            return Err(Error::usage(format!("since: {} is after {}", day_name(since), day_name(until))));
         }
 
         let is_shown = COLUMNS.map(|column| which.by.is_empty() || which.by.iter().any(|by| by == column));
@@ -99,7 +79,7 @@ impl Admin {
         let names = Vec::from_iter(days.iter().map(|(day, _)| day_name(*day)));
         let mut sums = BTreeMap::<[&str; 5], Amounts>::new();
         for ((_, rows), day) in days.iter().zip(&names) {
-            for (account, amounts) in rows.iter().filter(|(account, _)| which.includes(account)) {
+            for (account, amounts) in rows.iter().filter(|(account, _)| includes(which, account)) {
                 let tenant = account_names::tenant_name(&account.tenant);
                 let values = [day.as_str(), tenant, &account.key, &account.model, if account.is_flex { "flex" } else { "default" }];
                 let key = std::array::from_fn(|column| if is_shown[column] { values[column] } else { "" });
@@ -107,15 +87,14 @@ impl Admin {
             }
         }
         if sums.len() > ROWS_MAX {
-            return Err(format!("usage: {} rows are more than {ROWS_MAX}; ask for fewer days, tenants or columns", sums.len()));
+            return Err(Error::usage(format!(
+                "{} rows are more than {ROWS_MAX}; ask for fewer days, tenants or columns",
+                sums.len()
+            )));
         }
 
-        let row = |(key, amounts): (&[&str; 5], &Amounts)| {
-            let shown = (0..COLUMNS.len()).filter(|column| is_shown[*column]);
-            let names = shown.map(|column| (COLUMNS[column], json!(Some(key[column]).filter(|name| !name.is_empty()))));
-            Value::from_iter(names.chain(amounts_json(amounts)))
-        };
-        Ok(json!({"since": day_name(since), "until": day_name(until), "rows": Vec::from_iter(sums.iter().map(row))}))
+        let rows = sums.iter().map(|(key, amounts)| row(key, is_shown, amounts));
+        Ok(Usage { since: day_name(since), until: day_name(until), rows: rows.collect(), unreported_gateways: None })
     }
 
     /// The name in the ledger of the tenant that has this name now.
@@ -136,23 +115,31 @@ impl Admin {
     }
 }
 
-fn amounts_json(amounts: &Amounts) -> [(&'static str, Value); 7] {
-    let gib_hours = |quantity| json!(amounts.get(quantity) as f64 / KIB_SECONDS_PER_GIB_HOUR);
-    [
-        ("requests", json!(amounts.get(Quantity::Requests))),
-        ("uncached_tokens", json!(amounts.get(Quantity::UncachedTokens))),
-        ("cached_tokens", json!(amounts.get(Quantity::CachedTokens))),
-        ("output_tokens", json!(amounts.get(Quantity::OutputTokens))),
-        ("engine_us", json!(amounts.get(Quantity::EngineUs))),
-        ("disk_kv_gib_hours", gib_hours(Quantity::DiskKibSeconds)),
-        ("shared_kv_gib_hours", gib_hours(Quantity::SharedKibSeconds)),
-    ]
+/// `key` and `is_shown` are in the order of [`COLUMNS`].
+fn row(key: &[&str; 5], is_shown: [bool; 5], amounts: &Amounts) -> UsageRow {
+    let name = |column: usize| (!key[column].is_empty()).then(|| key[column].to_owned());
+    let [day, tenant, api_key, model, tier] = std::array::from_fn(|column| is_shown[column].then(|| name(column)));
+    let gib_hours = |quantity| amounts.get(quantity) as f64 / KIB_SECONDS_PER_GIB_HOUR;
+    UsageRow {
+        day,
+        tenant,
+        key: api_key,
+        model,
+        tier,
+        requests: amounts.get(Quantity::Requests),
+        uncached_tokens: amounts.get(Quantity::UncachedTokens),
+        cached_tokens: amounts.get(Quantity::CachedTokens),
+        output_tokens: amounts.get(Quantity::OutputTokens),
+        engine_us: amounts.get(Quantity::EngineUs),
+        disk_kv_gib_hours: gib_hours(Quantity::DiskKibSeconds),
+        shared_kv_gib_hours: gib_hours(Quantity::SharedKibSeconds),
+    }
 }
 
-fn day_number(parameter: &str, text: &str) -> Result<u32, String> {
+fn day_number(parameter: &str, text: &str) -> Result<u32, Error> {
     let date = Date::parse(text, format_description!("[year]-[month]-[day]"));
     let number = date.ok().and_then(|date| u32::try_from((date - EPOCH).whole_days()).ok());
-    number.ok_or_else(|| format!("usage: {parameter}: {text:?} is no day such as 2027-01-31"))
+    number.ok_or_else(|| Error::usage(format!("{parameter}: {text:?} is no day such as 2027-01-31")))
 }
 
 fn day_name(number: u32) -> String {
@@ -167,14 +154,14 @@ mod tests {
     fn days_are_dates() {
         assert_eq!(day_number("since", "2000-02-29").map(day_name).as_deref(), Ok("2000-02-29"));
         for wrong in ["", "7d", "2027-02-29", "1969-12-31", "2027-1-1"] {
-            assert!(day_number("since", wrong).is_err_and(|reason| reason.starts_with("usage: since")), "{wrong}");
+            assert!(day_number("since", wrong).is_err_and(|error| error.to_string().starts_with("usage: since")), "{wrong}");
         }
     }
 
     #[test]
     fn an_unknown_parameter_is_refused() {
-        let which = Which::of_parameters("by=day,key&model=org%2Fm").unwrap();
+        let which = query_of_parameters("by=day,key&model=org%2Fm").unwrap();
         assert_eq!((which.by, which.model), (vec!["day".into(), "key".into()], Some("org/m".into())));
-        assert!(Which::of_parameters("start_time=1").unwrap_err().contains("start_time"));
+        assert!(query_of_parameters("start_time=1").unwrap_err().message.contains("start_time"));
     }
 }

@@ -3,9 +3,9 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Weak};
 
-use millrace_core::identity::Owner;
-use millrace_core::message::ImageRequest;
-use millrace_memory::Hold;
+use millrace_host::Hold;
+use millrace_types::identity::Owner;
+use millrace_types::message::ImageRequest;
 use parking_lot::Mutex;
 
 /// Bytes of files that one tenant's running requests hold on a gateway.
@@ -95,7 +95,7 @@ mod tests {
     fn a_tenant_holds_a_bounded_amount_and_each_file_once() {
         let (files, half) = (ImageFiles::default(), || vec![0; TENANT_BYTES_MAX / 2]);
         let hold =
-            |tenant, name, bytes| files.hold(tenant, [name; 32], bytes, millrace_memory::Budget::default().hold(tenant).into());
+            |tenant, name, bytes| files.hold(tenant, [name; 32], bytes, millrace_host::Budget::default().hold(tenant).into());
         let mut held = Vec::from([1, 1, 2].map(|name| hold("a", name, half()).unwrap()));
         assert!(hold("a", 3, vec![0]).is_none() && hold("b", 4, vec![0]).is_some());
         held.pop();

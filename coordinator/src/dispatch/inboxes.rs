@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use millrace_control::types::NodeEvent;
-use millrace_core::ids::{NodeId, RequestId};
+use millrace_types::ids::{NodeId, RequestId};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 

@@ -8,7 +8,7 @@ use millrace_control::drive::{Cause, Observer, Request, RequestInput};
 use millrace_control::place::Placement;
 use millrace_control::request::RequestState;
 use millrace_control::types::{FailureKind, NodeEvent, Output, RequestStats};
-use millrace_core::ids::{AttemptId, NodeId, RequestId};
+use millrace_types::ids::{AttemptId, NodeId, RequestId};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::sleep_until;
 
@@ -156,7 +156,7 @@ impl Task {
         if let Some(place) = self.failure_place.take() {
             let id = self.request.state().id();
             tracing::info!(request = %id, "request cancelled: {DOES_NOT_READ}");
-            let failure = Output::Failed { kind: FailureKind::SlowClient, detail: DOES_NOT_READ.into() };
+            let failure = Output::Failed { kind: FailureKind::SlowClient, reason: None, detail: DOES_NOT_READ.into() };
             self.inner.record(|call| call.slow_client(Instant::now(), id));
             place.send(failure);
         }

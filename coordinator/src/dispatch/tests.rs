@@ -6,19 +6,20 @@ mod tenants;
 
 use std::time::Duration;
 
-use millrace_control::nodes::LinkId;
-use millrace_core::cluster::{Answer, Command, Limits, NodeState, PolicyCommand};
-use millrace_core::identity::TenantKey;
-use millrace_core::ids::{AttemptId, Epoch};
-use millrace_core::layout::{KvDtype, KvLayout, KvParts};
-use millrace_core::message::{Finish, Join, Load, Message, PrefillStats, Role, Ticket, TokenOut};
-use millrace_core::route::NoPlace;
-use millrace_core::sampling::Sampling;
+use millrace_admin::routes::Outcome;
+use millrace_cluster::cluster::{Answer, Command, Limits, NodeState, PolicyCommand};
+use millrace_control::decisions::{Filter, Record};
+use millrace_control::nodes::{LinkId, Outbox};
+use millrace_control::place::Preview;
+use millrace_control::request::RequestState;
+use millrace_control::route::NoPlace;
+use millrace_control::types::{DEFAULT_TENANT, FailureKind};
+use millrace_types::identity::TenantKey;
+use millrace_types::ids::{AttemptId, Epoch};
+use millrace_types::layout::{KvDtype, KvLayout, KvParts};
+use millrace_types::message::{Finish, Frame, Join, Load, PrefillStats, Role, ScoredToken, Ticket, TokenOut};
 
-use super::decisions::Outcome;
-use super::request::RequestState;
 use super::*;
-use crate::nodes::Outbox;
 
 /// A node whose process is the test.
 struct Fake {
@@ -26,7 +27,7 @@ struct Fake {
     name: String,
     instance: u128,
     link: LinkId,
-    sent: mpsc::UnboundedReceiver<Message>,
+    sent: mpsc::UnboundedReceiver<Frame>,
 }
 
 struct World {
@@ -69,7 +70,7 @@ impl World {
     fn new() -> Self {
         let (cluster, nodes) = (SharedCluster::default(), Arc::new(Nodes::default()));
         let (raft, watched) = watch::channel(status());
-        let dispatcher = Dispatcher::new(ReplicaId(1), model(), cluster.clone(), nodes.clone(), watched);
+        let dispatcher = Dispatcher::serving(ReplicaId(1), Models::single(model()), cluster.clone(), nodes.clone(), watched);
         let mut world = Self { cluster, nodes, dispatcher, _raft: raft, applied: 0 };
         world.apply(&Command::PutTenant { name: DEFAULT_TENANT.into(), key: TenantKey([5; 32]) });
         world
@@ -77,12 +78,34 @@ impl World {
 
     fn apply(&mut self, command: &Command) -> Answer {
         self.applied += 1;
-        self.cluster.write().apply(self.applied, command)
+        self.cluster.write().apply_entry(self.applied, &command.clone().into())
     }
 
-    /// A request of which its client has nothing yet.
-    fn submit(&self, prompt: Prompt) -> Result<Running, SubmitError> {
-        self.dispatcher.resume(prompt, Delivered::default())
+    fn submit(&self, spec: RequestSpec) -> Result<RequestHandle, SubmitError> {
+        self.dispatcher.submit(spec)
+    }
+
+    /// Passes on a node's event, as its link would.
+    fn hear(&self, from: NodeId, event: NodeEvent) {
+        let is_new_transfer = self.dispatcher.gateway().hear(Instant::now(), from, &event);
+        if is_new_transfer && let NodeEvent::Transferred(stats) = &event {
+            self.dispatcher.count_transfer(stats, "quic");
+        }
+        self.dispatcher.deliver(from, event);
+    }
+
+    fn token(&self, from: NodeId, token: TokenOut) {
+        self.hear(from, NodeEvent::Token(ScoredToken::new(token)));
+    }
+
+    fn preview(&self, tokens: &[TokenId], max_new: u32) -> Preview {
+        self.dispatcher.gateway().preview(Instant::now(), DEFAULT_TENANT, tokens, max_new).unwrap()
+    }
+
+    /// The recorded decisions, oldest first: all, or those of one request.
+    fn records(&self, request: Option<RequestId>) -> Vec<Record> {
+        let entries = self.dispatcher.decisions().find(&Filter { request, ..Filter::default() }, usize::MAX);
+        entries.into_iter().map(|entry| entry.record).collect()
     }
 
     fn join(&mut self, name: &str, role: Role, instance: u128) -> Fake {
@@ -96,7 +119,7 @@ impl World {
     }
 
     fn link(&self, name: &str, instance: u128, who: (NodeId, Epoch), outbox: Outbox) -> LinkId {
-        let link = self.nodes.attach(Instant::now(), name, instance, outbox);
+        let link = self.nodes.connect(Instant::now(), name, instance, outbox);
         let load = Load { free_blocks: 100, total_blocks: 100, ..Load::default() };
         self.nodes.heartbeat(Instant::now(), name, link, who, load);
         // Heard from in an hour: no pause of the test makes it silent.
@@ -115,28 +138,20 @@ impl Fake {
     async fn ticket(&mut self) -> Ticket {
         loop {
             match self.sent.recv().await {
-                Some(Message::Assign(ticket)) => return ticket,
-                Some(Message::Cancel(_)) => {} // of an attempt that another process of this name had
+                Some(Frame::Assignment(assignment)) => return assignment.ticket,
+                Some(Frame::Cancel(_)) => {} // of an attempt that another process of this name had
                 other => panic!("{other:?}"),
             }
         }
     }
 }
 
-fn prompt(tokens: u32) -> Prompt {
-    Prompt {
-        tokens: (0..tokens).collect(),
-        sampling: Sampling { temperature: 0.0, top_p: 1.0, top_k: 0, seed: 1, max_new: 4, eos: vec![], ignore_eos: false },
-        tenant: DEFAULT_TENANT.into(),
-        cache_salt: vec![],
-        answer: None,
-        ttft_max: None,
-        trace: [0; 25],
-    }
+fn spec(tokens: u32) -> RequestSpec {
+    RequestSpec::greedy(DEFAULT_TENANT.into(), (0..tokens).collect(), 4)
 }
 
-fn spec(tokens: u32) -> RequestSpec {
-    prompt(tokens).into_spec(Delivered::default())
+fn cancel(attempt: AttemptId) -> Frame {
+    Frame::Cancel(attempt)
 }
 
 fn out(attempt: AttemptId, index: u32, last: bool) -> TokenOut {
@@ -144,17 +159,17 @@ fn out(attempt: AttemptId, index: u32, last: bool) -> TokenOut {
     TokenOut { attempt, index, token: 50 + index, logprob: 0.0, prefill: None, finish }
 }
 
-async fn tokens(running: &mut Running) -> Vec<u32> {
+async fn tokens(running: &mut RequestHandle) -> Vec<u32> {
     let mut indices = Vec::new();
     while let Some(event) = running.next().await {
         match event {
-            Event::Token { index, token, .. } => {
+            Output::Token { index, token, .. } => {
                 assert_eq!(token, 50 + index);
                 indices.push(index);
             }
-            Event::Prefilled { .. } => assert!(indices.is_empty(), "what the prompt took is known before the first token"),
-            Event::Finished { .. } => return indices,
-            Event::Failed { kind, detail } => panic!("{kind:?}: {detail}"),
+            Output::Prefilled { .. } => assert!(indices.is_empty(), "what the prompt took is known before the first token"),
+            Output::Finished { .. } => return indices,
+            Output::Failed { kind, detail, .. } => panic!("{kind:?}: {detail}"),
         }
     }
     panic!("no end")
@@ -164,15 +179,15 @@ async fn tokens(running: &mut Running) -> Vec<u32> {
 async fn an_answer_flows_and_leaves_nothing_behind() {
     let mut world = World::new();
     assert!(world.dispatcher.ready().is_err());
-    assert!(matches!(world.submit(prompt(20)), Err(SubmitError::NoNodes { .. })));
+    assert!(matches!(world.submit(spec(20)), Err(SubmitError::NoNodes { .. })));
     let mut node = world.join("decode-0", Role::Decode, 1);
     world.dispatcher.ready().unwrap();
-    let mut running = world.submit(prompt(20)).unwrap();
+    let mut running = world.submit(spec(20)).unwrap();
     let ticket = node.ticket().await;
     assert_eq!((ticket.prompt_tokens, ticket.tokens.len(), ticket.delivered()), (20, 20, 0));
-    assert_eq!((ticket.attempt.request, ticket.decode), (running.id(), None));
+    assert_eq!((ticket.attempt.request, ticket.decode), (running.id, None));
     for index in 0..4 {
-        world.dispatcher.token(node.who.0, out(ticket.attempt, index, index == 3));
+        world.token(node.who.0, out(ticket.attempt, index, index == 3));
     }
     assert_eq!(tokens(&mut running).await, [0, 1, 2, 3]);
     assert_eq!(running.next().await, None);
@@ -184,20 +199,20 @@ async fn an_answer_flows_and_leaves_nothing_behind() {
 async fn a_lost_link_moves_the_request_to_another_node() {
     let mut world = World::new();
     let mut fakes = [world.join("decode-0", Role::Decode, 1), world.join("decode-1", Role::Decode, 2)];
-    let mut running = world.submit(prompt(20)).unwrap();
-    let first = fakes.iter_mut().position(|f| matches!(f.sent.try_recv(), Ok(Message::Assign(_)))).unwrap();
+    let mut running = world.submit(spec(20)).unwrap();
+    let first = fakes.iter_mut().position(|f| matches!(f.sent.try_recv(), Ok(Frame::Assignment(_)))).unwrap();
     let (lost, other) = (fakes[first].name.clone(), 1 - first);
-    let attempt = AttemptId { request: running.id(), attempt: 0 };
-    world.dispatcher.token(fakes[first].who.0, out(attempt, 0, false));
-    world.dispatcher.token(fakes[first].who.0, out(attempt, 1, false));
-    assert!(matches!(running.next().await, Some(Event::Token { index: 0, .. })));
-    assert!(matches!(running.next().await, Some(Event::Token { index: 1, .. })));
+    let attempt = AttemptId { request: running.id, attempt: 0 };
+    world.token(fakes[first].who.0, out(attempt, 0, false));
+    world.token(fakes[first].who.0, out(attempt, 1, false));
+    assert!(matches!(running.next().await, Some(Output::Token { index: 0, .. })));
+    assert!(matches!(running.next().await, Some(Output::Token { index: 1, .. })));
     world.nodes.detach(&lost, fakes[first].link);
     let ticket = fakes[other].ticket().await;
     assert_eq!((ticket.attempt.attempt, ticket.delivered()), (1, 2));
     assert_eq!(ticket.tokens[20..], [50, 51]);
     for index in 2..4 {
-        world.dispatcher.token(fakes[other].who.0, out(ticket.attempt, index, index == 3));
+        world.token(fakes[other].who.0, out(ticket.attempt, index, index == 3));
     }
     assert_eq!(tokens(&mut running).await, [2, 3]);
 }
@@ -208,24 +223,24 @@ async fn tickets_that_cannot_be_sent_are_no_failed_attempts() {
     let mut fakes: Vec<Fake> = (0..8).map(|n| world.join(&format!("decode-{n}"), Role::Decode, n)).collect();
     // A replica that stood still: its nodes have ended their links, and it has not read that yet.
     fakes.iter_mut().for_each(|fake| world.relink(fake, Arc::new(|_| false)));
-    let mut running = world.submit(prompt(20)).unwrap();
+    let mut running = world.submit(spec(20)).unwrap();
     let linked = |world: &World, fake: &Fake| world.nodes.seen(Instant::now(), &fake.name, fake.who.1).unwrap().linked;
     while fakes.iter().filter(|fake| linked(&world, fake)).count() > 1 {
-        world.submit(prompt(20)).unwrap();
+        world.submit(spec(20)).unwrap();
     }
-    let mut late = world.submit(prompt(20)).expect("the last link is lost too, and may be back in a moment");
+    let mut late = world.submit(spec(20)).expect("the last link is lost too, and may be back in a moment");
     let (sender, sent) = mpsc::unbounded_channel();
     fakes[0].sent = sent;
     world.relink(&mut fakes[0], Arc::new(move |m| sender.send(m).is_ok()));
-    let attempt = AttemptId { request: running.id(), attempt: 0 };
-    let last = AttemptId { request: late.id(), attempt: 0 };
+    let attempt = AttemptId { request: running.id, attempt: 0 };
+    let last = AttemptId { request: late.id, attempt: 0 };
     let mut waiting = vec![attempt, last];
     while !waiting.is_empty() {
         let sent = fakes[0].ticket().await.attempt;
         waiting.retain(|attempt| *attempt != sent);
     }
     for attempt in [attempt, last] {
-        (0..4).for_each(|index| world.dispatcher.token(fakes[0].who.0, out(attempt, index, index == 3)));
+        (0..4).for_each(|index| world.token(fakes[0].who.0, out(attempt, index, index == 3)));
     }
     assert_eq!((tokens(&mut running).await, tokens(&mut late).await), (vec![0, 1, 2, 3], vec![0, 1, 2, 3]));
 }
@@ -234,52 +249,52 @@ async fn tickets_that_cannot_be_sent_are_no_failed_attempts() {
 async fn a_new_incarnation_is_another_node() {
     let mut world = World::new();
     let mut old = world.join("decode-0", Role::Decode, 1);
-    let _running = world.submit(prompt(20)).unwrap();
+    let _running = world.submit(spec(20)).unwrap();
     old.ticket().await;
     let mut new = world.join("decode-0", Role::Decode, 2);
     assert_eq!(new.ticket().await.attempt.attempt, 1);
-    assert!(matches!(old.sent.recv().await, Some(Message::Cancel(_))));
+    assert!(matches!(old.sent.recv().await, Some(Frame::Cancel(_))));
 }
 
 #[tokio::test]
 async fn a_process_that_joined_anew_is_told_to_stop_what_it_had() {
     let mut world = World::new();
     let mut node = world.join("decode-0", Role::Decode, 1);
-    let _running = world.submit(prompt(20)).unwrap();
+    let _running = world.submit(spec(20)).unwrap();
     let attempt = node.ticket().await.attempt;
     world.apply(&Command::Leave { node: node.who.0, epoch: node.who.1 });
     let mut again = world.join("decode-0", Role::Decode, 1);
-    assert_eq!(again.sent.recv().await, Some(Message::Cancel(attempt)));
+    assert_eq!(again.sent.recv().await, Some(cancel(attempt)));
 }
 
 #[tokio::test]
 async fn a_client_that_leaves_cancels() {
     let mut world = World::new();
     let mut node = world.join("decode-0", Role::Decode, 1);
-    let running = world.submit(prompt(20)).unwrap();
+    let running = world.submit(spec(20)).unwrap();
     let ticket = node.ticket().await;
     drop(running);
-    assert_eq!(node.sent.recv().await, Some(Message::Cancel(ticket.attempt)));
+    assert_eq!(node.sent.recv().await, Some(cancel(ticket.attempt)));
 }
 
 #[tokio::test]
 async fn a_stopping_replica_ends_its_requests() {
     let mut world = World::new();
     let _node = world.join("decode-0", Role::Decode, 1);
-    let mut running = world.submit(prompt(20)).unwrap();
+    let mut running = world.submit(spec(20)).unwrap();
     world.dispatcher.stop();
-    assert!(matches!(running.next().await, Some(Event::Failed { kind: FailureKind::Stopping, .. })));
-    assert!(matches!(world.submit(prompt(20)), Err(SubmitError::NotReady(_))));
+    assert!(matches!(running.next().await, Some(Output::Failed { kind: FailureKind::Stopping, .. })));
+    assert!(matches!(world.submit(spec(20)), Err(SubmitError::NotReady(_))));
 }
 
 #[tokio::test]
 async fn senseless_requests_are_refused() {
     let mut world = World::new();
     let _node = world.join("decode-0", Role::Decode, 1);
-    let submit = |change: fn(&mut Prompt)| {
-        let mut prompt = prompt(20);
-        change(&mut prompt);
-        world.submit(prompt).map(|_| ()).unwrap_err()
+    let submit = |change: fn(&mut RequestSpec)| {
+        let mut spec = spec(20);
+        change(&mut spec);
+        world.submit(spec).map(|_| ()).unwrap_err()
     };
     assert!(matches!(submit(|p| p.tokens.clear()), SubmitError::Invalid(_)));
     assert!(matches!(submit(|p| p.sampling.max_new = 0), SubmitError::Invalid(_)));
@@ -294,7 +309,8 @@ async fn senseless_requests_are_refused() {
 async fn what_is_in_flight_counts_before_a_heartbeat_shows_it() {
     let mut world = World::new();
     let mut fakes = [world.join("decode-0", Role::Decode, 1), world.join("decode-1", Role::Decode, 2)];
-    let running: Vec<Running> = (0..8).map(|i| world.submit(Prompt { tokens: vec![i; 64], ..prompt(64) }).unwrap()).collect();
+    let running: Vec<RequestHandle> =
+        (0..8).map(|i| world.submit(RequestSpec { tokens: vec![i; 64], ..spec(64) }).unwrap()).collect();
     let counts = fakes.each_mut().map(|f| std::iter::from_fn(|| f.sent.try_recv().ok()).count());
     assert_eq!(counts, [4, 4], "{} requests spread evenly", running.len());
 }
@@ -303,12 +319,12 @@ async fn what_is_in_flight_counts_before_a_heartbeat_shows_it() {
 async fn a_prompt_is_in_flight_until_its_first_token_comes() {
     let mut world = World::new();
     let mut node = world.join("decode-0", Role::Decode, 1);
-    let _running = world.submit(prompt(64)).unwrap();
+    let _running = world.submit(spec(64)).unwrap();
     let attempt = node.ticket().await.attempt;
-    let queue_us = || world.dispatcher.explain(DEFAULT_TENANT, &[1; 64], 4).unwrap().decision.unwrap().cost.queue_us;
+    let queue_us = || world.preview(&[1; 64], 4).route.unwrap().decision.cost.queue_us;
     assert_eq!(queue_us(), 64_000);
     let stats = PrefillStats { node: "decode-0".into(), cached_tokens: 0, queue_us: 5, compute_us: 64_000 };
-    world.dispatcher.token(node.who.0, TokenOut { prefill: Some(stats), ..out(attempt, 0, false) });
+    world.token(node.who.0, TokenOut { prefill: Some(stats), ..out(attempt, 0, false) });
     assert_eq!(queue_us(), 0, "whatever the node's last heartbeat said");
 }
 
@@ -323,23 +339,23 @@ async fn a_decision_is_kept_with_what_came_of_it_and_corrects_the_next() {
     let mut world = World::new();
     let mut node = world.join("decode-0", Role::Decode, 1);
     loaded(&world, &node, 0);
-    let mut running = world.submit(prompt(64)).unwrap();
+    let mut running = world.submit(spec(64)).unwrap();
     let attempt = node.ticket().await.attempt;
-    let made = world.dispatcher.decisions().list(0, 9, None);
+    let made = world.records(None);
     let decision = made[0].placed.as_ref().unwrap();
     assert_eq!((made.len(), made[0].attempt, made[0].tokens, made[0].observed.outcome), (1, attempt, 64, None));
     assert_eq!((decision.prefill, decision.cost.prefill_us), (node.who.0, 64_000));
     let stats = PrefillStats { node: "decode-0".into(), cached_tokens: 16, queue_us: 5, compute_us: 144_000 };
-    world.dispatcher.token(NodeId(77), TokenOut { prefill: Some(stats.clone()), ..out(attempt, 0, false) }); // a stranger's word
-    world.dispatcher.token(node.who.0, TokenOut { prefill: Some(stats), ..out(attempt, 0, false) });
-    (1..4).for_each(|index| world.dispatcher.token(node.who.0, out(attempt, index, index == 3)));
+    world.token(NodeId(77), TokenOut { prefill: Some(stats.clone()), ..out(attempt, 0, false) }); // a stranger's word
+    world.token(node.who.0, TokenOut { prefill: Some(stats), ..out(attempt, 0, false) });
+    (1..4).for_each(|index| world.token(node.who.0, out(attempt, index, index == 3)));
     assert_eq!(tokens(&mut running).await, [0, 1, 2, 3]);
-    let seen = world.dispatcher.decisions().list(0, 9, Some(running.id()))[0].observed;
+    let seen = world.records(Some(running.id))[0].observed;
     assert_eq!((seen.outcome, seen.cached_tokens, seen.compute_us, seen.tokens), (Some(Outcome::Done), Some(16), Some(144_000), 4));
     let counts = world.dispatcher.beliefs();
     assert_eq!((counts.prefill_belief, counts.prefill_found, counts.decode_belief), (0, 1, 0));
     // 48 tokens were to take 48 ms and took three times as long: the next prediction is higher by an eighth of that.
-    let next = world.dispatcher.explain(DEFAULT_TENANT, &[1; 64], 4).unwrap().decision.unwrap();
+    let next = world.preview(&[1; 64], 4).route.unwrap().decision;
     let correction = next.prefill_speed.correction.prefill.in_1024ths();
     assert!((1200..1350).contains(&correction), "{correction}");
     assert!(next.cost.prefill_us > 75_000);
@@ -349,15 +365,15 @@ async fn a_decision_is_kept_with_what_came_of_it_and_corrects_the_next() {
 async fn an_attempt_that_moves_or_is_dropped_says_so() {
     let mut world = World::new();
     let mut old = world.join("decode-0", Role::Decode, 1);
-    let running = world.submit(prompt(20)).unwrap();
+    let running = world.submit(spec(20)).unwrap();
     old.ticket().await;
     let mut new = world.join("decode-0", Role::Decode, 2);
     new.ticket().await;
-    let id = running.id();
-    let outcomes = || -> Vec<_> { world.dispatcher.decisions().list(0, 9, Some(id)).iter().map(|r| r.observed.outcome).collect() };
+    let id = running.id;
+    let outcomes = || -> Vec<_> { world.records(Some(id)).iter().map(|r| r.observed.outcome).collect() };
     assert_eq!(outcomes(), [Some(Outcome::Moved), None]);
     drop(running);
-    assert!(matches!(new.sent.recv().await, Some(Message::Cancel(_))));
+    assert!(matches!(new.sent.recv().await, Some(Frame::Cancel(_))));
     while world.dispatcher.running() > 0 {
         tokio::task::yield_now().await;
     }
@@ -369,17 +385,17 @@ async fn a_miss_of_the_objective_is_refused_in_time_and_with_the_time_to_wait() 
     let mut world = World::new();
     let node = world.join("decode-0", Role::Decode, 1);
     loaded(&world, &node, 3_400);
-    let wish = |ms| Prompt { ttft_max: Some(Duration::from_millis(ms)), ..prompt(100) };
+    let wish = |ms| RequestSpec { ttft_max: Some(Duration::from_millis(ms)), ..spec(100) };
     let refused = world.submit(wish(500)).unwrap_err();
     assert_eq!(refused, SubmitError::TooLate { ttft_us: 3_500_000, tpot_us: 21_000, retry_after_s: 3 });
     assert!(world.submit(wish(3_500)).is_ok());
-    let uncached = Prompt { ttft_max: Some(Duration::from_millis(50)), ..prompt(120) };
+    let uncached = RequestSpec { ttft_max: Some(Duration::from_millis(50)), ..spec(120) };
     assert!(world.submit(uncached).is_ok(), "no idle node could do it: to wait would not help");
-    let record = &world.dispatcher.decisions().list(0, 9, None)[0];
+    let record = &world.records(None)[0];
     assert!(matches!(record.placed, Err(NoPlace::Overloaded { .. })), "a refusal is a decision too");
     let set = vec![("slo.ttft_ms".to_owned(), Some(1_000))];
     world.apply(&Command::Policy(PolicyCommand::SetConfig { if_version: None, set }));
-    assert!(matches!(world.submit(prompt(100)), Err(SubmitError::TooLate { .. })), "the cluster's objective");
+    assert!(matches!(world.submit(spec(100)), Err(SubmitError::TooLate { .. })), "the cluster's objective");
     assert!(world.submit(wish(5_000)).is_ok(), "the client's own counts before it");
 }
 
@@ -388,8 +404,8 @@ async fn a_moved_request_is_not_refused_for_the_objective() {
     let mut world = World::new();
     let mut fakes = [world.join("decode-0", Role::Decode, 1), world.join("decode-1", Role::Decode, 2)];
     fakes.iter().for_each(|fake| loaded(&world, fake, 0));
-    let _running = world.submit(Prompt { ttft_max: Some(Duration::from_millis(500)), ..prompt(100) }).unwrap();
-    let first = fakes.iter_mut().position(|f| matches!(f.sent.try_recv(), Ok(Message::Assign(_)))).unwrap();
+    let _running = world.submit(RequestSpec { ttft_max: Some(Duration::from_millis(500)), ..spec(100) }).unwrap();
+    let first = fakes.iter_mut().position(|f| matches!(f.sent.try_recv(), Ok(Frame::Assignment(_)))).unwrap();
     fakes.iter().for_each(|fake| loaded(&world, fake, 50_000));
     world.nodes.detach(&fakes[first].name, fakes[first].link);
     assert_eq!(fakes[1 - first].ticket().await.attempt.attempt, 1);
@@ -397,15 +413,15 @@ async fn a_moved_request_is_not_refused_for_the_objective() {
 
 #[test]
 fn a_mostly_cached_prompt_is_explained_as_computed_where_it_is_decoded() {
-    use millrace_core::identity::{Chain, block_names};
-    use millrace_core::message::{BlockOp, Delta};
+    use millrace_types::identity::{Chain, block_names};
+    use millrace_types::message::{BlockOp, Delta};
     let mut world = World::new();
     let [prefill, decode] = [world.join("prefill-0", Role::Prefill, 1), world.join("decode-0", Role::Decode, 2)];
     loaded(&world, &prefill, 0);
     loaded(&world, &decode, 0);
     let tokens: Vec<u32> = (0..400).collect();
     let place = |world: &World| {
-        let decision = world.dispatcher.explain(DEFAULT_TENANT, &tokens, 64).unwrap().decision.unwrap();
+        let decision = world.preview(&tokens, 64).route.unwrap().decision;
         (decision.prefill, decision.decode)
     };
     assert_eq!(place(&world), (prefill.who.0, Some(decode.who.0)));
@@ -417,30 +433,30 @@ fn a_mostly_cached_prompt_is_explained_as_computed_where_it_is_decoded() {
 
 #[test]
 fn a_prefix_shows_in_the_explanation() {
-    use millrace_core::identity::{Chain, block_names};
-    use millrace_core::message::{BlockOp, Delta};
+    use millrace_types::identity::{Chain, block_names};
+    use millrace_types::message::{BlockOp, Delta};
     let mut world = World::new();
     let node = world.join("decode-0", Role::Decode, 1);
     let tokens: Vec<u32> = (0..40).collect();
     let chain = Chain::new(TenantKey([5; 32]), &model().fingerprint(), b"");
     let ops = block_names(&chain, &tokens[..32], 16).into_iter().map(BlockOp::Stored).collect();
     world.apply(&Command::Deltas(vec![Delta { node: node.who.0, epoch: node.who.1, base_seq: 0, seq: 1, ops }]));
-    let explained = world.dispatcher.explain(DEFAULT_TENANT, &tokens, 4).unwrap();
-    assert_eq!((explained.blocks, explained.nodes[0].cached_blocks), (2, 2));
-    assert_eq!(explained.decision.unwrap().prefill, node.who.0);
+    let explained = world.preview(&tokens, 4);
+    assert_eq!((explained.prompt_tokens / explained.block_tokens, explained.nodes[0].cached_blocks), (2, 2));
+    assert_eq!(explained.route.unwrap().decision.prefill, node.who.0);
 }
 
 #[tokio::test]
 async fn a_draining_replica_finishes_what_runs_and_takes_nothing_new() {
     let mut world = World::new();
     let mut node = world.join("decode-0", Role::Decode, 1);
-    let mut running = world.submit(prompt(20)).unwrap();
+    let mut running = world.submit(spec(20)).unwrap();
     let ticket = node.ticket().await;
     world.dispatcher.drain();
-    assert!(matches!(world.submit(prompt(20)), Err(SubmitError::NotReady(_))));
+    assert!(matches!(world.submit(spec(20)), Err(SubmitError::NotReady(_))));
     assert!(world.dispatcher.ready().is_err());
     for index in 0..4 {
-        world.dispatcher.token(node.who.0, out(ticket.attempt, index, index == 3));
+        world.token(node.who.0, out(ticket.attempt, index, index == 3));
     }
     assert_eq!(tokens(&mut running).await, [0, 1, 2, 3]);
 }
@@ -470,7 +486,7 @@ async fn of_a_drained_node_no_more_leave_than_others_have_room_for() {
     let peer = world.cluster.read().peer(drained.who.0).unwrap();
     let leaves = |tokens| world.dispatcher.gateway().to_be_emptied(Instant::now(), &peer, tokens);
     assert!(leaves(900), "57 of 100 blocks");
-    let _running = world.submit(prompt(900)).unwrap();
+    let _running = world.submit(spec(900)).unwrap();
     assert_eq!(prefill.ticket().await.decode.map(|decode| decode.node), Some(other.who.0));
     assert!(!leaves(900) && leaves(600), "57 are given away, though no load shows it yet");
 }
@@ -483,7 +499,7 @@ async fn what_a_node_computes_and_decodes_alone_takes_its_room_too() {
     world.apply(&Command::SetState { node: drained.who.0, state: NodeState::Draining });
     let peer = world.cluster.read().peer(drained.who.0).unwrap();
     let leaves = |tokens| world.dispatcher.gateway().to_be_emptied(Instant::now(), &peer, tokens);
-    let _running = world.submit(prompt(900)).unwrap();
+    let _running = world.submit(spec(900)).unwrap();
     assert_eq!(other.ticket().await.decode, None);
     assert!(!leaves(900) && leaves(600));
 }
@@ -493,12 +509,12 @@ async fn a_request_that_waits_for_a_place_needs_no_node_and_is_asked_for_once() 
     let mut world = World::new();
     let mut node = world.join("decode-0", Role::Decode, 1);
     world.nodes.detach(&node.name, node.link);
-    let _running = world.submit(prompt(20)).unwrap();
+    let _running = world.submit(spec(20)).unwrap();
     let (sender, sent) = mpsc::unbounded_channel();
     node.sent = sent;
     world.relink(&mut node, Arc::new(move |m| sender.send(m).is_ok()));
     assert_eq!(node.ticket().await.attempt.attempt, 0);
-    assert_eq!(world.dispatcher.asked(9)[0].count, 1, "each try to place it is the same request's");
+    assert_eq!(world.dispatcher.gateway().models.first().asked.ranked(9)[0].count, 1, "each try to place it is the same request's");
     assert_eq!(world.dispatcher.needed(), BTreeMap::from([(node.who.0, 1)]));
     world.nodes.detach(&node.name, node.link);
     while !world.dispatcher.needed().is_empty() {
@@ -511,16 +527,15 @@ async fn a_request_that_waits_for_a_place_needs_no_node_and_is_asked_for_once() 
 async fn a_resumed_request_sends_a_ticket_that_says_what_is_delivered() {
     let mut world = World::new();
     let mut node = world.join("decode-0", Role::Decode, 1);
-    let delivered = Delivered { tokens: vec![50, 51], cached_tokens: 16 };
-    let mut running = world.dispatcher.resume(prompt(20), delivered).unwrap();
+    let mut running = world.submit(RequestSpec { delivered: vec![50, 51], cached_tokens: 16, ..spec(20) }).unwrap();
     let ticket = node.ticket().await;
     assert_eq!((ticket.prompt_tokens, ticket.delivered(), &ticket.tokens[20..]), (20, 2, &[50, 51][..]));
     for index in 2..4 {
-        world.dispatcher.token(node.who.0, out(ticket.attempt, index, index == 3));
+        world.token(node.who.0, out(ticket.attempt, index, index == 3));
     }
     assert_eq!(tokens(&mut running).await, [2, 3]);
-    let all = Delivered { tokens: vec![50, 51, 52, 53], cached_tokens: 0 };
-    assert!(matches!(world.dispatcher.resume(prompt(20), all), Err(SubmitError::Invalid(_))));
+    let all = RequestSpec { delivered: vec![50, 51, 52, 53], ..spec(20) };
+    assert!(matches!(world.submit(all), Err(SubmitError::Invalid(_))));
 }
 
 fn set(key: &str, value: u64) -> Command {
@@ -531,22 +546,22 @@ fn set(key: &str, value: u64) -> Command {
 async fn settings_count_from_the_moment_that_they_are_applied() {
     let mut world = World::new();
     let node = world.join("decode-0", Role::Decode, 1);
-    let _running = world.submit(prompt(20)).unwrap();
+    let _running = world.submit(spec(20)).unwrap();
     world.apply(&set("request.running_max", 1));
-    assert_eq!(world.submit(prompt(20)).unwrap_err(), SubmitError::NoCapacity);
+    assert_eq!(world.submit(spec(20)).unwrap_err(), SubmitError::NoCapacity);
     world.apply(&set("request.running_max", 2));
     world.apply(&set("request.tokens_max", 23));
-    assert_eq!(world.submit(prompt(20)).unwrap_err(), SubmitError::TooLong { tokens: 24, max: 23 });
+    assert_eq!(world.submit(spec(20)).unwrap_err(), SubmitError::TooLong { tokens: 24, max: 23 });
     world.apply(&set("request.tokens_max", 24));
-    world.submit(prompt(20)).unwrap();
+    world.submit(spec(20)).unwrap();
     world.apply(&set("request.running_max", 4));
     world.apply(&set("request.tokens_max", 2000));
     loaded(&world, &node, 3_000);
     world.apply(&set("slo.ttft_ms", 2_500));
     let late = SubmitError::TooLate { ttft_us: 4_000_000, tpot_us: 21_000, retry_after_s: 2 };
-    assert_eq!(world.submit(prompt(1000)).map(drop).unwrap_err(), late);
+    assert_eq!(world.submit(spec(1000)).map(drop).unwrap_err(), late);
     world.apply(&set("slo.ttft_ms", 0));
-    world.submit(prompt(1000)).unwrap();
+    world.submit(spec(1000)).unwrap();
 }
 
 #[tokio::test]
@@ -556,31 +571,31 @@ async fn a_deleted_tenants_requests_end() {
     let (name, key) = ("acme".to_owned(), TenantKey([9; 32]));
     let create = PolicyCommand::CreateTenant { name: name.clone(), key, api_key: None, limits: Limits::default() };
     world.apply(&Command::Policy(create));
-    let mut running = world.submit(Prompt { tenant: name.clone(), ..prompt(20) }).unwrap();
+    let mut running = world.submit(RequestSpec { tenant: name.clone(), ..spec(20) }).unwrap();
     let ticket = node.ticket().await;
     assert!(ticket.tenant_key == key);
-    let mut other = world.submit(prompt(20)).unwrap();
+    let mut other = world.submit(spec(20)).unwrap();
     let others = node.ticket().await;
     world.apply(&Command::Policy(PolicyCommand::DeleteTenant { name }));
-    assert!(matches!(running.next().await, Some(Event::Failed { kind: FailureKind::TenantGone, .. })));
-    assert_eq!(node.sent.recv().await, Some(Message::Cancel(ticket.attempt)));
+    assert!(matches!(running.next().await, Some(Output::Failed { kind: FailureKind::TenantGone, .. })));
+    assert_eq!(node.sent.recv().await, Some(cancel(ticket.attempt)));
     for index in 0..4 {
-        world.dispatcher.token(node.who.0, out(others.attempt, index, index == 3));
+        world.token(node.who.0, out(others.attempt, index, index == 3));
     }
     assert_eq!(tokens(&mut other).await, [0, 1, 2, 3], "others go on");
-    let asked = world.dispatcher.asked(9);
+    let asked = world.dispatcher.gateway().models.first().asked.ranked(9);
     assert_eq!(asked.iter().map(|a| (a.tenant.as_str(), a.blocks)).collect::<Vec<_>>().len(), 2);
 }
 
 /// A request whose `count` tokens have all come from its node while its client read none.
 async fn unread_answer(world: &mut World, count: usize) -> RequestHandle {
     let mut node = world.join("decode-0", Role::Decode, 1);
-    let mut prompt = prompt(20);
-    prompt.sampling.max_new = count as u32;
-    let mut request = world.dispatcher.submit(prompt.into_spec(Delivered::default())).unwrap();
+    let mut spec = spec(20);
+    spec.sampling.max_new = count as u32;
+    let mut request = world.submit(spec).unwrap();
     let attempt = node.ticket().await.attempt;
     for index in 0..count as u32 {
-        world.dispatcher.token(node.who.0, out(attempt, index, index + 1 == count as u32));
+        world.token(node.who.0, out(attempt, index, index + 1 == count as u32));
         tokio::task::yield_now().await;
     }
 

@@ -5,7 +5,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use millrace_control::types::Output;
-use millrace_memory::Hold;
+use millrace_host::Hold;
 
 use super::EVENTS_MAX;
 

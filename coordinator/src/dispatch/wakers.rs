@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use millrace_core::ids::RequestId;
+use millrace_types::ids::RequestId;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 

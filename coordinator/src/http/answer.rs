@@ -1,12 +1,12 @@
 //! One running choice: waits for the dispatcher's events and passes them through its transcript. Knows nothing of HTTP.
 
 use millrace_api::transcript::{Counts, End, Token, Transcript};
-use millrace_control::types::{Output, RequestSpec, RequestStats};
+use millrace_control::types::{FailureKind, Output, RequestSpec, RequestStats, Usage};
 
 use super::error::ApiError;
 use super::metrics::Watch;
 use super::places::{Place, Places};
-use crate::dispatch::{FailureKind, RequestHandle, Usage};
+use crate::dispatch::RequestHandle;
 
 /// What a choice produces next. An end or a failure is the last.
 #[derive(Debug)]
@@ -95,8 +95,7 @@ impl Choice {
                 Some(Output::Prefilled { cached_tokens }) => self.transcript.prefilled(cached_tokens),
                 Some(Output::Token { token, scores, .. }) => return Piece::Token(self.transcript.token(token, scores)),
                 Some(Output::Finished { .. }) => self.finished = true,
-                Some(Output::Failed { kind, detail }) => return Piece::Failed(ApiError::failed(kind, &detail)),
-                Some(_) => {}
+                Some(Output::Failed { kind, reason, detail }) => return Piece::Failed(ApiError::failed_for(kind, reason, &detail)),
                 None => return Piece::Failed(ApiError::failed(FailureKind::Stopping, "generation ended without a finish reason")),
             }
         }

@@ -9,10 +9,10 @@ use axum::response::{IntoResponse, Response};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use millrace_api::adapters::Api;
 use millrace_api::fields::Object;
-use millrace_control::types::{Admission, Output, RequestSpec};
-use millrace_core::ids::TokenId;
-use millrace_core::message::Scores;
-use millrace_core::sampling::Sampling;
+use millrace_control::types::{Admission, FailureKind, Output, RequestSpec};
+use millrace_types::ids::TokenId;
+use millrace_types::message::Scores;
+use millrace_types::sampling::Sampling;
 
 use super::error::ApiError;
 use super::limits::Permit;
@@ -23,7 +23,6 @@ use super::places::Places;
 use super::standby::Wait;
 use super::{ENGINE_TIME_HEADER, Gateway, ID_HEADER};
 use crate::accounting::{Bill, Pending};
-use crate::dispatch::FailureKind;
 use crate::journal::Call;
 use crate::tenant::Client;
 
@@ -160,7 +159,7 @@ impl Runner {
                     request.finish().await;
                     return Ok((taken, stats.usage.cached_tokens));
                 }
-                Some(Output::Failed { kind, detail }) => break ApiError::failed(kind, &detail),
+                Some(Output::Failed { kind, reason, detail }) => break ApiError::failed_for(kind, reason, &detail),
                 Some(_) => {}
                 None => break ApiError::failed(FailureKind::Stopping, "the request ended without a result"),
             }

@@ -4,16 +4,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use millrace_api::adapters::{Api, Head, Writer};
-use millrace_api::generation::{Accepted, CHOICE_BYTES, Generation, RUNNING_OPTION_BYTES_MAX};
+use millrace_api::adapters::{Accepted, Api, Head, Writer};
+use millrace_api::generation::{CHOICE_BYTES, Generation, RUNNING_OPTION_BYTES_MAX};
 use millrace_api::transcript::{Counts, Transcript};
 use millrace_checkpoint::Checkpoint;
 use millrace_control::types::{Admission, RequestSpec, SessionHold};
-use millrace_core::message::Scores;
+use millrace_types::message::Scores;
 
 use super::answer::{Choice, Run};
 use super::error::ApiError;
-use super::front::{Given, Order, Resume};
 use super::metrics::Watch;
 use super::pause::Pause;
 use super::places::{PACING_MAX, Places};
@@ -22,6 +21,7 @@ use super::stored::Keeper;
 use crate::dispatch::Dispatcher;
 use crate::journal::Call;
 use crate::tenant::Client;
+use millrace_api::front::{Given, Order, Resume};
 
 /// Once the assignments of a request come to this many bytes, each waits for room on the links.
 const UNPACED_BYTES_MAX: usize = 256 << 10;
@@ -260,11 +260,11 @@ fn check(vocab: usize, generation: &Generation, resumed: bool, given: &[Given]) 
 mod tests {
     use std::path::Path;
 
-    use millrace_core::ids::TokenId;
+    use millrace_types::ids::TokenId;
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::http::request::Rules;
+    use millrace_api::request::Rules;
 
     fn given(tokens: &[TokenId]) -> Given {
         Given { tokens: tokens.to_vec(), cached_tokens: 2, ended: false }

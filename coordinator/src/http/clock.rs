@@ -4,9 +4,8 @@
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
+use millrace_control::types::Timings;
 use serde_json::{Value, json};
-
-use crate::dispatch::Timings;
 
 /// The times of one request, from the arrival of its head.
 #[derive(Debug)]

@@ -10,11 +10,11 @@ use millrace_api::adapters::Api;
 use millrace_api::auth::requires_keys;
 use millrace_api::cross_site::CrossSiteRules;
 use millrace_api::key_file::KeyFile;
+use millrace_control::types::SubmitError;
 
 use super::Gateway;
 use super::error::ApiError;
 use crate::app::App;
-use crate::dispatch::SubmitError;
 
 pub(super) struct Guard {
     rules: CrossSiteRules,

@@ -11,8 +11,8 @@ use millrace_api::adapters::{Api, Embeddings};
 use millrace_api::fields::Object;
 use millrace_api::options;
 use millrace_checkpoint::{Checkpoint, EmbeddingConfig};
-use millrace_core::ids::TokenId;
-use millrace_core::message::{Pooling, Scores};
+use millrace_types::ids::TokenId;
+use millrace_types::message::{Pooling, Scores};
 
 use super::Gateway;
 use super::batch::{Batch, Runner};

@@ -15,14 +15,14 @@ use millrace_api::fields::Object;
 use millrace_api::images::{self, Attachment, Description, Fetcher, IMAGES_BYTES_MAX, IMAGES_MAX, Place, Source};
 use millrace_api::options::ApiArgs;
 use millrace_checkpoint::vision::{ImageError, ImageHeader, check_image, file_digest};
-use millrace_core::identity::Owner;
-use millrace_memory::Shortage;
+use millrace_host::Shortage;
+use millrace_types::identity::Owner;
 
 use super::Gateway;
-use super::auth::Caller;
 use super::error::ApiError;
 use super::parsing::{Turns, Work};
 use crate::dispatch::image_files::{ImageFile, TENANT_BYTES_MAX};
+use millrace_api::auth::Caller;
 
 /// A body without its images, and those.
 type Split = (Vec<u8>, Vec<Attachment>);
@@ -128,7 +128,6 @@ impl Gateway {
                 memory.granted().map_err(|shortage| no_memory(&place, shortage))?;
                 fetched.map_err(|problem| place.error(problem))?
             }
-            _ => return Err(place.error("is in an unknown form")),
         };
         let (files, tenant, size) = (self.app.dispatcher.image_files().clone(), asker.caller.tenant.clone(), bytes.len());
         let read = move || {

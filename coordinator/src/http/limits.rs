@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use millrace_cluster::quota::Short;
 use millrace_control::limits::{Allowance, Exceeded, Rates, Spent};
-use millrace_core::ids::{ReplicaId, Time};
-use millrace_core::quota::Short;
+use millrace_types::ids::{ReplicaId, Time};
 use parking_lot::Mutex;
 
 use super::error::ApiError;
@@ -173,7 +173,6 @@ fn refusal(caller: &Client, requests: u32, tokens: u64, exceeded: Exceeded) -> A
         }
         Exceeded::PromptTokens(Short::Wait(us)) => rate_reached(tenant, prompt_tokens_per_minute, "prompt", us),
         Exceeded::UncachedTokens(us) => rate_reached(tenant, uncached_tokens_per_minute, "uncached", us),
-        other => unreachable!("no refusal is worded for {other:?}"),
     }
 }
 
@@ -191,7 +190,7 @@ mod tests {
     use axum::http::header;
     use axum::response::IntoResponse;
     use millrace_api::auth::Caller;
-    use millrace_core::cluster::{Cluster, Limits};
+    use millrace_cluster::cluster::{Cluster, Limits};
 
     use super::*;
 

@@ -6,16 +6,17 @@ use axum::Json;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
+use millrace_admin::adapters::{AdapterRequest, NewAdapter};
+use millrace_admin::{Error, ErrorKind, Request};
 use millrace_api::auth::{is_listed, listed_key};
 use millrace_checkpoint::CheckpointError;
+use millrace_control::types::SubmitError;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::{ApiError, Gateway, unsupported};
 use crate::admin::audit;
-use crate::admin::lora::Add;
-use crate::dispatch::SubmitError;
 
 #[derive(Deserialize)]
 struct Load {
@@ -34,22 +35,27 @@ struct Unload {
 pub(super) async fn load(State(gateway): State<Gateway>, headers: HeaderMap, body: Body) -> Result<String, ApiError> {
     let load: Load = gateway.read_adapter_change(&headers, body).await?;
     let done = format!("Success: LoRA adapter '{}' added successfully.", load.lora_name);
-    let query = json!({"q": "lora", "op": "add", "name": load.lora_name, "path": load.lora_path, "replace": load.load_inplace});
-    let add =
-        Add { name: load.lora_name, path: load.lora_path, tenant: None, model: load.base_model_name, replace: load.load_inplace };
+    let add = NewAdapter {
+        name: load.lora_name,
+        path: load.lora_path,
+        tenant: None,
+        model: load.base_model_name,
+        replace: load.load_inplace,
+    };
+    let request = Request::Lora(AdapterRequest::Add(add.clone()));
     let admin = gateway.admin.clone();
     let change = async move { admin.add_adapter(add, without_content).await };
-    gateway.audited(&headers, query, change).await.map_err(|refusal| api_error(&refusal))?;
+    gateway.audited(&headers, request, change).await.map_err(|refusal| api_error(&refusal))?;
     Ok(done)
 }
 
 pub(super) async fn unload(State(gateway): State<Gateway>, headers: HeaderMap, body: Body) -> Result<String, ApiError> {
     let Unload { lora_name } = gateway.read_adapter_change(&headers, body).await?;
     let done = format!("Success: LoRA adapter '{lora_name}' removed successfully.");
-    let query = json!({"q": "lora", "op": "remove", "name": lora_name});
+    let request = Request::Lora(AdapterRequest::Remove { name: lora_name.clone(), tenant: None });
     let admin = gateway.admin.clone();
     let change = async move { admin.remove_adapter(lora_name, None).await };
-    gateway.audited(&headers, query, change).await.map_err(|refusal| api_error(&refusal))?;
+    gateway.audited(&headers, request, change).await.map_err(|refusal| api_error(&refusal))?;
     Ok(done)
 }
 
@@ -89,20 +95,20 @@ impl Gateway {
     }
 
     /// Makes a change and logs it, also if the client leaves meanwhile.
-    pub(super) async fn audited(
+    pub(super) async fn audited<Response: Send + 'static>(
         &self,
         headers: &HeaderMap,
-        query: Value,
-        change: impl Future<Output = Result<Value, String>> + Send + 'static,
-    ) -> Result<Value, String> {
+        request: Request,
+        change: impl Future<Output = Result<Response, Error>> + Send + 'static,
+    ) -> Result<Response, Error> {
         let key = self.admin_keys.as_ref().and_then(|file| listed_key(file, headers));
         let by = key.map_or("an API client without a key".into(), |digest| format!("admin key {}", digest.short()));
         let logged = async move {
             let result = change.await;
-            audit::log(&by, query, &result);
+            audit::log(&by, &request, result.as_ref().err());
             result
         };
-        tokio::spawn(logged).await.map_err(|error| error.to_string())?
+        tokio::spawn(logged).await.map_err(Error::failed)?
     }
 
     /// Refuses a caller without an admin key, unless the server has no keys at all.
@@ -146,12 +152,13 @@ fn without_content(error: &CheckpointError) -> String {
 }
 
 /// An admin refusal, in the words of these routes.
-fn api_error(refusal: &str) -> ApiError {
-    let (kind, reason) = refusal.split_once(": ").unwrap_or(("", refusal));
-    let reason = reason.replace("--replace", "load_inplace").replace("with --model:", "with base_model_name:");
-    match kind {
-        "usage" | "conflict" => ApiError::new(StatusCode::BAD_REQUEST, "invalid_value", reason),
-        "not found" => ApiError::new(StatusCode::NOT_FOUND, "model_not_found", reason),
-        _ => SubmitError::NotReady(reason).into(),
+fn api_error(refusal: &Error) -> ApiError {
+    let reason = refusal.message.replace("--replace", "load_inplace").replace("with --model:", "with base_model_name:");
+    match refusal.kind {
+        ErrorKind::Usage | ErrorKind::Conflict | ErrorKind::Pending => {
+            ApiError::new(StatusCode::BAD_REQUEST, "invalid_value", reason)
+        }
+        ErrorKind::NotFound => ApiError::new(StatusCode::NOT_FOUND, "model_not_found", reason),
+        ErrorKind::Failed | ErrorKind::Unavailable | ErrorKind::Timeout => SubmitError::NotReady(reason).into(),
     }
 }

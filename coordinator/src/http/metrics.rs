@@ -6,18 +6,21 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
+use millrace_admin::health::Trouble;
 use millrace_api::adapters::Api;
-use millrace_control::health::Trouble;
+use millrace_api::traffic::Traffic;
+use millrace_cluster::cluster::{Cluster, Node};
 use millrace_control::history::Tally;
+use millrace_control::observe::BeliefCounts;
 use millrace_control::pause::Outcome;
 use millrace_control::queue::{QueueStats, SessionStats};
 use millrace_control::roles::Pools;
-use millrace_core::cluster::{Cluster, Node};
-use millrace_core::holders::BLOCKS_MAX;
-use millrace_core::message::{self, Load};
-use millrace_core::route::policy::Fallback;
-use millrace_net::telemetry::otlp;
-use millrace_net::telemetry::vllm::Pool;
+use millrace_control::route::policy::Fallback;
+use millrace_control::types::Usage;
+use millrace_telemetry::otlp;
+use millrace_telemetry::vllm::Pool;
+use millrace_types::limits::INDEX_BLOCKS_MAX;
+use millrace_types::message::{self, Load};
 use opentelemetry::KeyValue;
 use opentelemetry::metrics::{AsyncInstrument, Counter, Histogram, Meter, MeterProvider};
 use opentelemetry_sdk::metrics::SdkMeterProvider;
@@ -27,9 +30,7 @@ use prometheus::{Registry, TextEncoder};
 use super::usage::{self, Account, Accounts, Series};
 use crate::accounting::ChoiceBill;
 use crate::app::App;
-use crate::dispatch::{BeliefCounts, Usage};
 use crate::tenant::TenantId;
-use crate::traffic::Traffic;
 use millrace_log::{RaftStatus, Role};
 
 /// A metric: its name, and what `/metrics` says that it is.
@@ -315,7 +316,7 @@ fn readings(meter: &Meter, app: &Arc<App>) {
     gauge(RAFT_PEERS_DOWN, |app| one(app.raft.status().peers.iter().filter(|peer| !peer.alive).count() as u64));
     gauge(RAFT_DISK_FULL, |app| one(app.raft.status().disk_full.into()));
     counter(RAFT_DROPPED, |app| one(app.raft.status().sends_dropped));
-    gauge(INDEX_CAPACITY, |_| one(BLOCKS_MAX as u64));
+    gauge(INDEX_CAPACITY, |_| one(INDEX_BLOCKS_MAX as u64));
     gauge(INDEX_LOCATIONS, |app| one(app.cluster.read().holders().locations() as u64));
     gauge(INDEX_REFUSED, |app| one(refused(&app.cluster.read())));
     counter(DRIFT_FOUND, |app| one(app.cluster.read().holders().drift().found));
@@ -504,7 +505,7 @@ fn vllm(app: &App) -> prometheus::Result<String> {
     let public = gateway.adapters("");
     let lists = adapters.iter_mut().flat_map(|load| [&mut load.running, &mut load.waiting]);
     lists.for_each(|names| names.retain(|name| public.iter().any(|offered| offered.adapter.name == *name)));
-    millrace_net::telemetry::vllm::register_adapters(&registry, &adapters)?;
+    millrace_telemetry::vllm::register_adapters(&registry, &adapters)?;
     TextEncoder::new().encode_to_string(&registry.gather())
 }
 
@@ -662,7 +663,7 @@ impl Watch {
         }
     }
 
-    pub fn hits(&self, hits: &millrace_core::message::Hits) {
+    pub fn hits(&self, hits: &millrace_types::message::Hits) {
         hits.by_tier().into_iter().for_each(|(tier, tokens)| self.metrics.cache_hits.add(tokens, &[KeyValue::new("tier", tier)]));
     }
 

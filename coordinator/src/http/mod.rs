@@ -48,16 +48,17 @@ use millrace_api::fields::{self, Object};
 use millrace_api::generation::GrammarCheck;
 use millrace_api::key_file::KeyFile;
 use millrace_api::options::{ApiArgs, openapi};
-use millrace_api::probes::{HealthServer, Probe, STALE_HEADER, STOPPING_HEADER, padding_of, ready_response};
+use millrace_api::probes::{STALE_HEADER, STOPPING_HEADER, padding_of};
 use millrace_api::server::Server;
 use millrace_api::session;
-pub use millrace_api::{auth, front, request, stop};
+use millrace_api::{auth, front, request};
 use millrace_api::{body, error, generation, listen, request_id};
+use millrace_cluster::cluster::TenantSetting;
 use millrace_control::freshness::Standing;
 use millrace_control::models::Served;
-use millrace_core::cluster::TenantSetting;
-use millrace_core::version::Version;
-use millrace_net::telemetry::trace;
+use millrace_control::types::{REQUEST_BUDGET, SubmitError};
+use millrace_probes::{HealthServer, Probe, ready_response};
+use millrace_telemetry::trace;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tracing::{Instrument, debug};
@@ -79,7 +80,6 @@ pub(crate) use self::stored::{Space as ResponseSpace, Store as ResponseStore};
 use crate::accounting::Bill;
 use crate::admin::Admin;
 use crate::app::App;
-use crate::dispatch::{REQUEST_BUDGET, SubmitError};
 use crate::journal::Call;
 use crate::models::Checkpoints;
 use crate::tenant::Client;
@@ -185,7 +185,7 @@ pub(crate) fn serve(
                 tokio::time::sleep(millrace_control::stall::TICK_INTERVAL).await;
             }
         });
-        listen::serve_as(port.server, port.listener, router, async move { drop(shutdown.wait().await) }).await;
+        listen::serve(port.server, port.listener, router, async move { drop(shutdown.wait().await) }).await;
     }
 }
 
@@ -377,7 +377,6 @@ impl Gateway {
             rules: Rules { checkpoint, model, answer_max, tokens_max: dispatcher.tokens_max() },
             overrides: self.overrides,
             block_tokens: served.declared.layout.block_tokens.into(),
-            takes_options: dispatcher.gateway().bind(served, None).map_or(true, |bound| bound.speaks(Version::V3)),
             token_cache: caller.key().filter(|_| self.prefix_caching).map(|key| (&dispatcher.journal().cache.tokens, key)),
             pool_tokens: dispatcher.gateway().pool_tokens_max(Instant::now(), served).unwrap_or(usize::MAX),
             switched_defaults: None,

@@ -12,14 +12,14 @@ use millrace_api::fields::Object;
 use millrace_checkpoint::GenerationDefaults;
 use millrace_control::models::{Models, Served};
 use millrace_control::types::{CACHE_SALT_BYTES_MAX, SubmitError};
-use millrace_core::identity::Fingerprint;
-use millrace_core::message::{Adapter, AdapterDigest, Options};
+use millrace_types::identity::Fingerprint;
+use millrace_types::message::{Adapter, AdapterDigest, Options};
 use serde_json::{Value, json};
 
 use super::Gateway;
-use super::auth::Caller;
 use super::error::ApiError;
-use super::front::{ADAPTER_CHANGED, ADAPTER_HEADER, FINGERPRINT_HEADER};
+use millrace_api::auth::Caller;
+use millrace_api::front::{ADAPTER_CHANGED, ADAPTER_HEADER, FINGERPRINT_HEADER};
 
 pub(super) async fn list(State(gateway): State<Gateway>, headers: HeaderMap) -> Result<Json<Value>, ApiError> {
     let caller = gateway.caller(&headers)?;

@@ -15,7 +15,7 @@ use axum::http::{HeaderMap, StatusCode};
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 use millrace_checkpoint::vision::ImageHeader;
-use millrace_memory::{Budget, Hold, Shortage};
+use millrace_host::{Budget, Hold, Shortage};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
@@ -262,7 +262,7 @@ mod tests {
 
     #[tokio::test]
     async fn bodies_and_work_stay_within_the_memory() {
-        let parsing = Parsing::new(1, Budget::new(Some(millrace_memory::Limit::new("a limit", 8 << 20))));
+        let parsing = Parsing::new(1, Budget::new(Some(millrace_host::Limit::new("a limit", 8 << 20))));
         let (a, b, headers) = (parsing.of("a"), parsing.of("b"), HeaderMap::new());
         let refusal = |error: ApiError| (error.status.as_u16(), error.code, error.retry_after_s);
         let read =

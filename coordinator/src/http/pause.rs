@@ -15,8 +15,8 @@ use millrace_api::transcript::{End, Token};
 use millrace_control::models::Served;
 use millrace_control::pause::{Answered, Files, Outcome};
 use millrace_control::types::{RequestSpec, RequestStats, Timings};
-use millrace_core::ids::{RequestId, TokenId};
-use millrace_core::message::PromptImages;
+use millrace_types::ids::{RequestId, TokenId};
+use millrace_types::message::PromptImages;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
@@ -89,7 +89,7 @@ pub(super) struct Pause {
 
 impl Renderer {
     pub(super) fn new(processors: usize) -> Self {
-        let memory_bytes = millrace_memory::Limit::tightest().bytes;
+        let memory_bytes = millrace_host::Limit::tightest().bytes;
         let bytes_max = ((memory_bytes - memory_bytes.min(1 << 30) / 2) / KEPT_PARTS) as usize;
         let threads = Arc::new(Semaphore::new((processors / PROCESSORS_PER_THREAD).max(1)));
         Self { threads, bytes_max, tenants: Mutex::default() }

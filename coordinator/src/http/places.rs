@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use millrace_control::queue::QUEUE_WAIT_MAX;
-use millrace_control::types::RequestSpec;
+use millrace_control::types::{RequestSpec, SubmitError};
 use tokio::sync::{Mutex, Notify};
 
-use crate::dispatch::{Dispatcher, RequestHandle, SubmitError};
+use crate::dispatch::{Dispatcher, RequestHandle};
 
 /// How often the next part looks for a place that another request has left.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -3,11 +3,14 @@
 use axum::Json;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, Uri};
-use millrace_core::message::Evict;
+use millrace_admin::Request;
+use millrace_admin::cache::CacheRequest;
+use millrace_admin::prompt::Prompt;
+use millrace_control::types::SubmitError;
+use millrace_types::message::Evict;
 use serde_json::{Value, json};
 
 use super::{ApiError, Gateway, unsupported};
-use crate::dispatch::SubmitError;
 
 /// Acts as `millctl cache evict --all`. As in vLLM, `success` is false while running requests hold blocks.
 pub(super) async fn prefix_cache(State(gateway): State<Gateway>, uri: Uri, headers: HeaderMap) -> Result<Json<Value>, ApiError> {
@@ -25,8 +28,7 @@ pub(super) async fn prefix_cache(State(gateway): State<Gateway>, uri: Uri, heade
 
     let admin = gateway.admin.clone();
     let change = async move { admin.evict_on(None, None, Evict::All, false).await };
-    let query = json!({"q": "cache", "op": "evict", "all": true});
-    let evicted = gateway.audited(&headers, query, change).await.map_err(SubmitError::NotReady)?;
-    let mut nodes = evicted["nodes"].as_array().into_iter().flatten();
-    Ok(Json(json!({"success": nodes.all(|node| node["kept"] == 0)})))
+    let request = Request::Cache(CacheRequest::Evict { prompt: Prompt::default(), all: true, node: None, dry_run: false });
+    let evicted = gateway.audited(&headers, request, change).await.map_err(|error| SubmitError::NotReady(error.to_string()))?;
+    Ok(Json(json!({"success": evicted.nodes.iter().all(|node| node.kept == Some(0))})))
 }

@@ -8,9 +8,9 @@ use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use millrace_api::adapters::{Answer, Api, Head, Writer};
 use millrace_api::transcript::{Counts, End, Token};
-use millrace_control::types::{RequestStats, SessionHold};
-use millrace_core::route::policy::Fallback;
-use millrace_memory::Hold;
+use millrace_control::route::policy::Fallback;
+use millrace_control::types::{FailureKind, RequestStats, SessionHold};
+use millrace_host::Hold;
 use serde_json::{Value, json};
 
 use super::answer::{Choice, Piece};
@@ -22,7 +22,6 @@ use super::parsing::{Turns, Work};
 use super::pause::Pause;
 use super::stored::Keeper;
 use crate::accounting::Bill;
-use crate::dispatch::FailureKind;
 use crate::journal::Call;
 
 /// Tokens and log probabilities that are written on a thread that carries everybody's tokens.

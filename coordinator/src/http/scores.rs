@@ -13,8 +13,8 @@ use millrace_api::fields::Object;
 use millrace_api::options;
 use millrace_checkpoint::Checkpoint;
 use millrace_control::types::RequestSpec;
-use millrace_core::ids::TokenId;
-use millrace_core::message::{Logprobs, Scores, TOP_LOGPROBS_MAX};
+use millrace_types::ids::TokenId;
+use millrace_types::message::{Logprobs, Scores, TOP_LOGPROBS_MAX};
 
 use super::batch::{Batch, Runner};
 use super::error::ApiError;
@@ -97,7 +97,6 @@ async fn compute(runner: &Runner, scorer: &Scorer, input: &[TokenId]) -> Result<
     let reranker = match scorer {
         Scorer::Cosine(config) => return embeddings::pool(runner, config.pooling, input).await,
         Scorer::Reranker(reranker) => reranker,
-        _ => unreachable!("`scorers` makes no other"),
     };
     // Log probabilities differ as their logits do. A trained reranker has "yes" among its likeliest tokens, so it runs once.
     let (no, cached_tokens) = force(runner, runner.spec(input), reranker.no).await?;

@@ -5,11 +5,11 @@ use axum::http::HeaderMap;
 use axum::response::Response;
 use millrace_api::auth::has_tenants;
 use millrace_api::probes::metrics_response;
+use millrace_control::types::DEFAULT_TENANT;
 
 use super::Gateway;
 use super::error::ApiError;
-use super::front::HEADER;
-use crate::dispatch::DEFAULT_TENANT;
+use millrace_api::front::HEADER;
 
 /// What an endpoint picker reads: the load of each model's pools at this moment, which counts nobody's usage.
 const LOAD_GAUGES: [&str; 6] = [

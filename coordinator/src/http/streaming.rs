@@ -22,8 +22,8 @@ use tokio::time::{Instant, Sleep, sleep, timeout};
 
 use super::answer::{Choice, Piece};
 use super::error::ApiError;
-use super::front::{HEADER, JOINT, NO_EVENT, NOTED, Note, OVER};
 use super::respond::{INLINE_ITEMS_MAX, Reply, scores_of};
+use millrace_api::front::{HEADER, JOINT, NO_EVENT, NOTED, Note, OVER};
 
 /// The longest silence of a stream, from the request on. Many load balancers close a connection that is idle for a minute.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
@@ -237,7 +237,7 @@ where
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dispatch::FailureKind;
+    use millrace_control::types::FailureKind;
 
     #[tokio::test]
     async fn an_answer_that_never_begins_has_the_status_of_its_error() {

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use millrace_core::cluster::Policy;
+use millrace_cluster::cluster::Policy;
 use parking_lot::Mutex;
 
 use crate::tenant::TenantId;
@@ -86,19 +86,19 @@ fn exists(policy: &Policy, tenant: &TenantId) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::cluster::{Cluster, Command, PolicyCommand};
-    use millrace_core::identity::TenantKey;
+    use millrace_cluster::cluster::{Cluster, Command, PolicyCommand};
+    use millrace_types::identity::TenantKey;
 
     use super::*;
 
     fn create(cluster: &mut Cluster, name: &str) -> TenantId {
         let index = cluster.applied() + 1;
-        cluster.apply(index, &Command::PutTenant { name: name.into(), key: TenantKey([index as u8; 32]) });
+        cluster.apply_entry(index, &Command::PutTenant { name: name.into(), key: TenantKey([index as u8; 32]) }.into());
         TenantId::named(cluster.policy(), name)
     }
 
     fn delete(cluster: &mut Cluster, name: &str) {
-        cluster.apply(cluster.applied() + 1, &Command::Policy(PolicyCommand::DeleteTenant { name: name.into() }));
+        cluster.apply_entry(cluster.applied() + 1, &Command::Policy(PolicyCommand::DeleteTenant { name: name.into() }).into());
     }
 
     fn requests(accounts: &mut Accounts, cluster: &Cluster) -> BTreeMap<String, u64> {

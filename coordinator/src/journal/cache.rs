@@ -13,11 +13,11 @@ use millrace_checkpoint::TokenCache;
 use millrace_control::hash_cache::HashCache;
 use millrace_control::history::{Diagnosis, Explanation, Found, History, Summary, Survey, Tally, Timeline};
 use millrace_control::models::Models;
+use millrace_control::route::{CostModel, Decision, Speed};
 use millrace_control::types::RequestSpec;
-use millrace_core::ids::{Epoch, NodeId};
-use millrace_core::message::{Evict, LossReport, Pooling, ShortLoad};
-use millrace_core::route::{CostModel, Decision, Speed};
-use millrace_net::telemetry::trace::unix_ms;
+use millrace_telemetry::trace::unix_ms;
+use millrace_types::ids::{Epoch, NodeId};
+use millrace_types::message::{Evict, LossReport, Pooling, ShortLoad};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -84,7 +84,7 @@ pub(super) struct Explained {
 
 impl Default for CacheLog {
     fn default() -> Self {
-        let memory_bytes = millrace_memory::Limit::tightest().bytes;
+        let memory_bytes = millrace_host::Limit::tightest().bytes;
         Self {
             history: Mutex::default(),
             tokens: TokenCache::new(CACHE_BYTES_MAX.min(memory_bytes / 16) as usize),
@@ -119,10 +119,12 @@ impl CacheLog {
     /// `None` before the request's tenant has a key.
     pub(crate) fn prompt(&self, spec: &RequestSpec, model: &str, block_tokens: u16, survey: Survey) -> Option<Prompt> {
         let mut summary = Summary::of(spec, model, block_tokens, &survey)?;
-        let mut found = Found::default();
-        found.has_states = self.with_states.contains(model);
-        found.bypasses_cache =
-            spec.options.logits.prompt_logprobs.is_some() || spec.options.pooling.is_some_and(|pooling| pooling != Pooling::Last);
+        let mut found = Found {
+            has_states: self.with_states.contains(model),
+            bypasses_cache: spec.options.logits.prompt_logprobs.is_some()
+                || spec.options.pooling.is_some_and(|pooling| pooling != Pooling::Last),
+            ..Found::default()
+        };
         if self.is_enabled {
             found.start = self.history.lock().start(unix_ms(Instant::now()), &summary);
             summary.find_anchors(spec, found.start);
@@ -222,7 +224,7 @@ impl CacheLog {
     }
 
     /// [`miss::view`] with the names that nodes have now.
-    pub(crate) fn describe(&self, miss: &Explanation) -> serde_json::Value {
+    pub(crate) fn describe(&self, miss: &Explanation) -> millrace_admin::misses::CacheMiss {
         miss::view(miss, &|node| self.node_name(node))
     }
 

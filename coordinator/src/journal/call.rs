@@ -10,9 +10,10 @@ use millrace_control::models::Served;
 use millrace_control::place::Placement;
 use millrace_control::request::RequestState;
 use millrace_control::types::{FailureKind, NodeEvent, Output};
-use millrace_core::ids::{AttemptId, NodeId, RequestId};
-use millrace_core::message::{Finish, PrefillStats, ScoredToken};
-use millrace_net::telemetry::{self, trace::Context};
+use millrace_telemetry as telemetry;
+use millrace_telemetry::trace::Context;
+use millrace_types::ids::{AttemptId, NodeId, RequestId};
+use millrace_types::message::{Finish, PrefillStats, ScoredToken};
 use parking_lot::Mutex;
 
 use super::cache::{Outcome, Row};
@@ -124,7 +125,7 @@ impl Call {
     /// Known from the first token on.
     pub(crate) fn cache_miss(&self) -> Option<serde_json::Value> {
         let miss = self.record.lock().miss.clone()?;
-        Some(self.journal.cache.describe(&miss))
+        serde_json::to_value(self.journal.cache.describe(&miss)).ok()
     }
 
     /// Only authenticated requests are listed, so strangers cannot push others out of the journal.
@@ -354,12 +355,11 @@ impl Call {
                 record.finish(now, choice, if *finish == Finish::Stop { "stop" } else { "length" });
             }
             Output::Failed { kind: FailureKind::SlowClient, .. } => record.end_choice(now, choice, "cancelled"),
-            Output::Failed { kind, detail } => {
-                let code = ApiError::failed(*kind, detail).code;
+            Output::Failed { kind, reason, detail } => {
+                let code = ApiError::failed_for(*kind, *reason, detail).code;
                 record.error.get_or_insert(code);
                 record.end_choice(now, choice, code);
             }
-            _ => {}
         }
     }
 

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use millrace_net::telemetry::trace::unix_ms;
-use serde::{Deserialize, Serialize};
+use millrace_admin::tenants::Recent;
+use millrace_telemetry::trace::unix_ms;
+use serde::Serialize;
 
 use super::Record;
 use crate::tenant::TenantId;
@@ -46,42 +47,18 @@ pub(super) struct Bucket {
     ended: Recent,
 }
 
-/// Sums over one tenant's requests that have ended, for `millctl top`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Deserialize, Serialize)]
-#[serde(default)]
-pub(crate) struct Recent {
-    /// Those that got a first token, with the sums of their TTFT and their prompts.
-    first_tokens: u64,
-    first_token_us: u64,
-    prompt_tokens: u64,
-    cached_tokens: u64,
-    /// Those that had an SLO, and those that met it.
-    with_slo: u64,
-    met_slo: u64,
-}
-
-impl Recent {
-    fn of(record: &Record) -> Self {
-        let has_met_slo = record.has_met_slo();
-        let mut own =
-            Self { with_slo: has_met_slo.is_some().into(), met_slo: (has_met_slo == Some(true)).into(), ..Self::default() };
-        if let Some(at) = record.first_token {
-            own.first_tokens = 1;
-            own.first_token_us = record.offset_us(at);
-            own.prompt_tokens = record.totals.prompt_tokens.into();
-            own.cached_tokens = record.totals.cached_tokens.into();
-        }
-        own
+/// What one request that has ended adds to its tenant's sums.
+fn recent(record: &Record) -> Recent {
+    let has_met_slo = record.has_met_slo();
+    let mut own =
+        Recent { with_slo: has_met_slo.is_some().into(), met_slo: (has_met_slo == Some(true)).into(), ..Recent::default() };
+    if let Some(at) = record.first_token {
+        own.first_tokens = 1;
+        own.first_token_us = record.offset_us(at);
+        own.prompt_tokens = record.totals.prompt_tokens.into();
+        own.cached_tokens = record.totals.cached_tokens.into();
     }
-
-    pub(crate) const fn add(&mut self, other: &Self) {
-        self.first_tokens += other.first_tokens;
-        self.first_token_us += other.first_token_us;
-        self.prompt_tokens += other.prompt_tokens;
-        self.cached_tokens += other.cached_tokens;
-        self.with_slo += other.with_slo;
-        self.met_slo += other.met_slo;
-    }
+    own
 }
 
 impl History {
@@ -160,7 +137,7 @@ impl Bucket {
             }
             (Some(_), first_token) => {
                 self.requests += 1;
-                self.ended.add(&Recent::of(record));
+                self.ended.add(&recent(record));
                 self.errors += u64::from(record.error.is_some());
                 self.kv_bytes += totals.kv_bytes;
                 if first_token.is_none() && totals.choices > 0 {

@@ -4,7 +4,7 @@
 use std::time::Instant;
 
 use millrace_api::adapters::Api;
-use millrace_net::telemetry::trace::{Span, SpanKind};
+use millrace_telemetry::trace::{Span, SpanKind};
 use opentelemetry::{Array, StringValue, Value};
 
 use super::{Attempt, Record};

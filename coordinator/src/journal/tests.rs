@@ -1,17 +1,18 @@
 //! Records of requests whose nodes are the test.
 
+use millrace_admin::routes::Placement;
+use millrace_cluster::cluster::{Answer, Command};
 use millrace_control::gateway::Gateway;
 use millrace_control::models::Models;
 use millrace_control::request::RequestState;
+use millrace_control::route::policy::Policy;
 use millrace_control::routing::Routing;
 use millrace_control::types::{FailureKind, NodeEvent, Output, RequestSpec};
-use millrace_core::cluster::{Answer, Command};
-use millrace_core::identity::TenantKey;
-use millrace_core::ids::{NodeId, ReplicaId};
-use millrace_core::layout::{KvDtype, KvLayout, KvParts};
-use millrace_core::message::{Adapter, AdapterDigest, Finish, Join, Load, ModelIdentity, Role, ScoredToken, TokenOut};
-use millrace_core::route::policy::Policy;
-use millrace_core::sampling::Sampling;
+use millrace_types::identity::TenantKey;
+use millrace_types::ids::{NodeId, ReplicaId};
+use millrace_types::layout::{KvDtype, KvLayout, KvParts};
+use millrace_types::message::{Adapter, AdapterDigest, Finish, Join, Load, ModelIdentity, Role, ScoredToken, TokenOut};
+use millrace_types::sampling::Sampling;
 use serde_json::{Value, json};
 
 use super::*;
@@ -24,11 +25,13 @@ fn gateway(now: Instant) -> Gateway {
     let routing = Routing::new(now, Default::default());
     routing.place_by(Policy::Split);
     let gateway = Gateway::serving(ReplicaId(1), Models::single(model.clone()), Arc::default(), Arc::default(), routing);
-    gateway.cluster.write().apply(1, &Command::PutTenant { name: "acme".into(), key: TenantKey([5; 32]) });
+    gateway.cluster.write().apply_entry(1, &Command::PutTenant { name: "acme".into(), key: TenantKey([5; 32]) }.into());
     let join =
         Join { name: "decode-1".into(), role: Role::Decode, address: "127.0.0.1:9".into(), instance: 1, pid: 1, model, slots: 9 };
-    let Answer::Joined { node, epoch } = gateway.cluster.write().apply(2, &Command::Join(join)) else { panic!("joined") };
-    let link = gateway.nodes.attach(now, "decode-1", 1, Arc::new(|_| true));
+    let Answer::Joined { node, epoch } = gateway.cluster.write().apply_entry(2, &Command::Join(join).into()) else {
+        panic!("joined")
+    };
+    let link = gateway.nodes.connect(now, "decode-1", 1, Arc::new(|_| true));
     gateway.nodes.heartbeat(now, "decode-1", link, (node, epoch), Load::default());
     gateway
 }
@@ -64,18 +67,22 @@ fn an_outcome_tells_a_stop_string_from_a_client_that_left_and_from_a_failure() {
         call.responded(None);
         end(&call, request.id());
         // The task always sees its client go.
-        call.delivered(Instant::now(), request.id(), &Output::Failed { kind: FailureKind::SlowClient, detail: String::new() });
+        call.delivered(
+            Instant::now(),
+            request.id(),
+            &Output::Failed { kind: FailureKind::SlowClient, reason: None, detail: String::new() },
+        );
         assert_eq!(newest(&journal, Record::outcome), "running");
         drop(call);
-        newest(&journal, |record| (record.outcome(), record.attempts(|_| Value::Null)[0]["outcome"].clone()))
+        newest(&journal, |record| (record.outcome(), record.attempts(|_| Placement::default()).remove(0).outcome))
     };
     let finished = Output::Finished { finish: Finish::Length, stats: Box::default() };
-    let failed = Output::Failed { kind: FailureKind::NoNodes, detail: String::new() };
-    assert_eq!(outcome(&|call, id| call.delivered(Instant::now(), id, &finished)), ("ok", json!("ok")));
-    assert_eq!(outcome(&|call, id| call.stopped(id)), ("ok", json!("ok")));
-    assert_eq!(outcome(&|_, _| {}), ("cancelled", json!("cancelled")));
-    assert_eq!(outcome(&|call, id| call.slow_client(Instant::now(), id)), ("slow_client", json!("cancelled")));
-    assert_eq!(outcome(&|call, id| call.delivered(Instant::now(), id, &failed)), ("no_nodes", json!("no_nodes")));
+    let failed = Output::Failed { kind: FailureKind::NoNodes, reason: None, detail: String::new() };
+    assert_eq!(outcome(&|call, id| call.delivered(Instant::now(), id, &finished)), ("ok", "ok".into()));
+    assert_eq!(outcome(&|call, id| call.stopped(id)), ("ok", "ok".into()));
+    assert_eq!(outcome(&|_, _| {}), ("cancelled", "cancelled".into()));
+    assert_eq!(outcome(&|call, id| call.slow_client(Instant::now(), id)), ("slow_client", "cancelled".into()));
+    assert_eq!(outcome(&|call, id| call.delivered(Instant::now(), id, &failed)), ("no_nodes", "no_nodes".into()));
 }
 
 #[test]
@@ -83,15 +90,15 @@ fn a_nodes_durations_stay_inside_the_attempt() {
     let journal = Arc::default();
     let call = begin(&journal);
     let request = placed(&call, 9);
-    let names = || newest(&journal, Record::phases).iter().map(|phase| phase["name"].clone()).collect::<Vec<_>>();
+    let names = || newest(&journal, Record::phases).iter().map(|phase| phase.name.clone()).collect::<Vec<_>>();
     assert_eq!(names(), ["route", "queue+prefill"]);
     let prefill = Some(PrefillStats { node: "decode-1".into(), cached_tokens: 32, queue_us: 0, compute_us: u64::MAX });
     let token = TokenOut { attempt: request.next_attempt(), index: 0, token: 1, logprob: 0.0, prefill, finish: None };
     call.heard(Instant::now(), &request, NodeId(1), &NodeEvent::Token(ScoredToken::new(token)));
     assert_eq!(names(), ["route", "queue", "prefill", "decode"]);
     let phases = newest(&journal, Record::phases);
-    assert_eq!((&phases[1]["duration_us"], &phases[1]["start_us"]), (&json!(0), &phases[2]["start_us"]));
-    let cached = newest(&journal, |record| record.attempts(|_| Value::Null)[0]["cached"].clone());
+    assert_eq!((phases[1].duration_us, phases[1].start_us), (0, phases[2].start_us));
+    let cached = newest(&journal, |record| json!(record.attempts(|_| Placement::default())[0].cached));
     assert_eq!(cached, json!([{"node": "decode-1", "tier": "memory", "tokens": 32}]));
 }
 
@@ -123,17 +130,17 @@ fn the_history_shows_a_slow_request_before_it_ends_and_counts_it_once() {
 fn a_record_names_its_adapter() {
     let journal = Arc::default();
     let mut spec = placed(&begin(&journal), 9).spec().clone();
-    assert_eq!(newest(&journal, Record::summary)["adapter"], Value::Null);
+    assert_eq!(json!(newest(&journal, Record::summary))["adapter"], Value::Null);
     spec.options.adapter = Some(Adapter::new("sql".into(), "org/sql".into(), AdapterDigest([3; 32])));
     begin(&journal).submitted(Instant::now(), &RequestState::new(Instant::now(), RequestId(10), spec));
-    assert_eq!(newest(&journal, Record::summary)["adapter"], "sql");
+    assert_eq!(json!(newest(&journal, Record::summary))["adapter"], "sql");
 }
 
 #[test]
 fn a_record_names_its_route_fallback() {
     let journal = Arc::default();
     placed(&begin(&journal), 9);
-    assert_eq!(newest(&journal, Record::summary)["route_fallback"], "no_prefill_node");
+    assert_eq!(json!(newest(&journal, Record::summary))["route_fallback"], "no_prefill_node");
 }
 
 #[test]

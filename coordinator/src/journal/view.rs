@@ -1,59 +1,64 @@
-//! Records as JSON. Times are microseconds from the request's arrival.
+//! Records as the admin API shows them. Times are microseconds from the request's arrival.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use millrace_admin::requests::{self, AttemptTransfer, CacheHit, Phase, RequestRecord, Transfer};
+use millrace_admin::routes::Placement;
 use millrace_control::place::Route;
-use millrace_core::route::policy::Fallback;
-use millrace_net::telemetry::trace::unix_ms;
-use serde_json::{Value, json};
+use millrace_telemetry::trace::unix_ms;
 
 use super::{Attempt, Record};
 
 impl Record {
-    /// One row of a list.
-    pub(crate) fn summary(&self) -> Value {
+    /// One row of a list, without the gateway's name and what the request waits for.
+    pub(crate) fn summary(&self) -> RequestRecord {
         let (totals, last) = (&self.totals, self.attempts.last());
         let transfers = self.attempts.iter().filter_map(|attempt| {
             let (at, stats) = attempt.transferred.as_ref()?;
-            Some(json!({"from": attempt.prefill, "to": stats.node, "bytes": stats.bytes, "at_us": self.offset_us(*at)}))
+            Some(Transfer { from: attempt.prefill.clone(), to: stats.node.clone(), bytes: stats.bytes, at_us: self.offset_us(*at) })
         });
-        json!({
-            "id": self.request_id(),
-            "trace_id": self.trace.trace_id().to_string(),
-            "at_ms": unix_ms(self.arrived),
-            "tenant": self.tenant.name,
-            "model": self.model,
-            "adapter": self.adapter,
-            "outcome": self.outcome(),
-            "resumed": self.resumed,
-            "prefill": last.map(|attempt| &attempt.prefill),
-            "decode": last.map(Attempt::decoder),
-            "route_fallback": last.and_then(|attempt| attempt.routed.fallback).map(Fallback::as_str),
-            "choices": totals.choices,
-            "prompt_tokens": totals.prompt_tokens,
-            "cached_tokens": totals.cached_tokens,
-            "miss_cause": self.miss.as_ref().map(super::cache::miss::cause_name),
-            "output_tokens": totals.output_tokens,
-            "kv_bytes": totals.kv_bytes,
-            "transfers": transfers.collect::<Vec<_>>(),
-            "retries": totals.retries,
-            "admission_wait_us": self.admission_wait().map(|wait| wait.end.saturating_duration_since(wait.start).as_micros() as u64),
-            "ttft_us": self.first_token.map(|at| self.offset_us(at)),
-            "itl_us": totals.gaps_us.checked_div(totals.gaps.into()),
-            "itl_max_us": (totals.gaps > 0).then_some(totals.gap_max_us),
-            "total_us": self.total_us(),
-        })
+        RequestRecord {
+            id: self.request_id(),
+            trace_id: self.trace.trace_id().to_string(),
+            at_ms: unix_ms(self.arrived),
+            tenant: self.tenant.name.clone(),
+            model: self.model.clone(),
+            adapter: self.adapter.clone(),
+            outcome: self.outcome().to_owned(),
+            resumed: self.resumed,
+            prefill: last.map(|attempt| attempt.prefill.clone()),
+            decode: last.map(|attempt| attempt.decoder().to_owned()),
+            route_fallback: last.and_then(|attempt| attempt.routed.fallback).map(|fallback| fallback.as_str().to_owned()),
+            choices: totals.choices,
+            prompt_tokens: totals.prompt_tokens,
+            cached_tokens: totals.cached_tokens,
+            miss_cause: self.miss.as_ref().map(|miss| super::cache::miss::cause_name(miss).to_owned()),
+            output_tokens: totals.output_tokens,
+            kv_bytes: totals.kv_bytes,
+            transfers: transfers.collect(),
+            retries: totals.retries,
+            admission_wait_us: self.admission_wait().map(|wait| wait.end.saturating_duration_since(wait.start).as_micros() as u64),
+            ttft_us: self.first_token.map(|at| self.offset_us(at)),
+            itl_us: totals.gaps_us.checked_div(totals.gaps.into()),
+            itl_max_us: (totals.gaps > 0).then_some(totals.gap_max_us),
+            total_us: self.total_us(),
+            ..RequestRecord::default()
+        }
     }
 
     /// The waterfall. The gateway's own phases have no `node`.
-    pub(crate) fn phases(&self) -> Vec<Value> {
+    pub(crate) fn phases(&self) -> Vec<Phase> {
         let phase = |name: &str, times: Range<Instant>, node: Option<&str>, attempt: Option<&Attempt>| {
             let start_us = self.offset_us(times.start);
-            json!({
-                "name": name, "node": node, "start_us": start_us, "duration_us": self.offset_us(times.end).saturating_sub(start_us),
-                "choice": attempt.map(|attempt| attempt.choice), "attempt": attempt.map(|attempt| attempt.id.attempt),
-            })
+            Phase {
+                name: name.to_owned(),
+                node: node.map(str::to_owned),
+                start_us,
+                duration_us: self.offset_us(times.end).saturating_sub(start_us),
+                choice: attempt.map(|attempt| attempt.choice),
+                attempt: attempt.map(|attempt| attempt.id.attempt),
+            }
         };
         let mut phases = Vec::new();
         if let Some(tokenize) = &self.tokenize {
@@ -71,27 +76,28 @@ impl Record {
     }
 
     /// `routing` describes a decision.
-    pub(crate) fn attempts(&self, routing: impl Fn(&Route) -> Value) -> Vec<Value> {
+    pub(crate) fn attempts(&self, routing: impl Fn(&Route) -> Placement) -> Vec<requests::Attempt> {
         let view = |attempt: &Attempt| {
-            let transfer = attempt.transferred.as_ref().map(|(_, stats)| {
-                json!({
-                    "bytes": stats.bytes, "blocks": stats.blocks_sent, "transfer_us": stats.transfer_us,
-                    "exposed_us": stats.exposed_us, "transport": attempt.transport,
-                })
+            let transfer = attempt.transferred.as_ref().map(|(_, stats)| AttemptTransfer {
+                bytes: stats.bytes,
+                blocks: stats.blocks_sent,
+                transfer_us: stats.transfer_us,
+                exposed_us: stats.exposed_us,
+                transport: attempt.transport.to_owned(),
             });
-            json!({
-                "choice": attempt.choice,
-                "attempt": attempt.id.attempt,
-                "prefill": attempt.prefill,
-                "decode": attempt.decoder(),
-                "input_tokens": attempt.tokens,
-                "output_tokens": attempt.output_tokens,
-                "cached": attempt.cached(),
-                "transfer": transfer,
-                "outcome": attempt.ended.as_ref().map_or("running", |end| end.outcome),
-                "outcome_node": attempt.ended.as_ref().and_then(|end| end.node.as_ref()),
-                "routing": routing(&attempt.routed),
-            })
+            requests::Attempt {
+                choice: attempt.choice,
+                attempt: attempt.id.attempt,
+                prefill: attempt.prefill.clone(),
+                decode: attempt.decoder().to_owned(),
+                input_tokens: attempt.tokens,
+                output_tokens: attempt.output_tokens,
+                cached: attempt.cached(),
+                transfer,
+                outcome: attempt.ended.as_ref().map_or("running", |end| end.outcome).to_owned(),
+                outcome_node: attempt.ended.as_ref().and_then(|end| end.node.clone()),
+                routing: routing(&attempt.routed),
+            }
         };
         self.attempts.iter().map(view).collect()
     }
@@ -120,13 +126,13 @@ impl Attempt {
     }
 
     /// Tokens that were not computed on the prefill node, and not sent to the decode node.
-    fn cached(&self) -> Vec<Value> {
+    fn cached(&self) -> Vec<CacheHit> {
         let in_memory =
             self.prefilled.as_ref().filter(|_| self.tiers.is_empty()).map(|(_, stats)| ("memory", stats.cached_tokens.into()));
         let prefill = self.tiers.iter().copied().chain(in_memory).map(|(tier, tokens)| (&self.prefill, tier, tokens));
         let decode =
             self.transferred.iter().map(|(_, stats)| (&stats.node, "memory", u64::from(stats.blocks_had * self.block_tokens)));
         let found = prefill.chain(decode).filter(|(_, _, tokens)| *tokens > 0);
-        found.map(|(node, tier, tokens)| json!({"node": node, "tier": tier, "tokens": tokens})).collect()
+        found.map(|(node, tier, tokens)| CacheHit { node: node.clone(), tier: tier.to_owned(), tokens }).collect()
     }
 }

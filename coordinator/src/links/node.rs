@@ -3,15 +3,15 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use millrace_cluster::cluster::{Command, Entry};
 use millrace_control::drive::{LinkInput, LinkOutput, NodeLink};
-use millrace_core::cluster::{Command, Entry};
-use millrace_core::message::{Frame, Message};
 use millrace_net::link::{Link, LinkReceiver};
+use millrace_types::message::Frame;
 use tokio::sync::mpsc;
 use tokio::time::sleep_until;
 use tracing::{debug, info, warn};
 
-use super::Links;
+use super::{Links, outbox};
 
 /// A node's link, while it is served.
 struct Served {
@@ -27,13 +27,11 @@ struct Served {
 impl Links {
     pub(super) async fn serve_node(self: Arc<Self>, link: Link, mut receiver: LinkReceiver) {
         self.dispatcher.backlog().watch(link.clone());
-        let sender = link.clone();
-        let outbox = Arc::new(move |frame| sender.send_frame(&frame).is_ok());
-        let machine = self.nodes.accept(Instant::now(), link.hello(), link.peer().role, link.version(), outbox);
+        let machine = self.nodes.accept(Instant::now(), link.hello(), link.peer().role, outbox(&link));
         let (answers, mut answered) = mpsc::channel(1);
         let mut served = Served { links: self, link, machine, acknowledged: 0, answers };
         if let Some(replicas) = served.links.proposer.roster.told() {
-            served.send(Message::Replicas(replicas).into());
+            served.send(Frame::Replicas(replicas));
         }
         // One timer for all frames: most leave the deadline as it is.
         let mut timer = std::pin::pin!(sleep_until(served.machine.deadline().into()));
@@ -97,7 +95,6 @@ impl Served {
                 }
             }
             LinkOutput::Close(reason) => self.link.close(reason),
-            other => unreachable!("the coordinator has no handler for {other:?}"),
         }
     }
 
@@ -111,7 +108,7 @@ impl Served {
         if count > std::mem::replace(&mut self.acknowledged, count) {
             self.machine.feed(Instant::now(), LinkInput::Acknowledged);
         }
-        self.send(Message::Ping.into());
+        self.send(Frame::Ping);
     }
 
     fn propose(&self, command: Command) {

@@ -7,18 +7,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use millrace_core::ids::ReplicaId;
-use millrace_core::message::{Message, Role};
 use millrace_net::dial::Dialer;
 use millrace_net::endpoint::Endpoint;
 use millrace_net::link::{HELLO_TIMEOUT, Link, LinkReceiver};
 use millrace_net::shutdown::Shutdown;
+use millrace_types::ids::ReplicaId;
+use millrace_types::message::{Frame, Role};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 use tracing::{debug, info, warn};
 
-use super::{Links, next_message, outbox};
+use super::{Links, outbox};
 use crate::auto_join;
 use crate::config::ReplicaConfig;
 use crate::replicas::Replicas;
@@ -67,7 +67,7 @@ impl Links {
             self.expel_removed();
             let now = self.proposer.roster.told();
             if let Some(list) = now.as_ref().filter(|_| now != told) {
-                self.proposer.nodes.send_to_all(&Message::Replicas(list.clone()));
+                self.proposer.nodes.send_to_all(&Frame::Replicas(list.clone()));
             }
             told = now;
         }
@@ -108,7 +108,7 @@ impl Links {
         for id in replicas.linked_ids().into_iter().filter(|id| self.proposer.roster.was_removed(*id)) {
             if let Err(why) = self.proposer.roster.judge(id, 0) {
                 info!(replica = %id, "notified a replica of its removal");
-                replicas.send(id, Message::NoMember(why));
+                replicas.send(id, Frame::NoMember(why));
             }
             replicas.forget(id);
         }
@@ -124,13 +124,13 @@ impl Links {
         if let Err(why) = self.proposer.roster.judge(id, log) {
             warn!(replica = %id, why, "refused a replica");
             // If the link has ended, it will be told when it comes again.
-            let _ = link.send_frame(&Message::NoMember(why.clone()).into());
+            let _ = link.send_frame(&Frame::NoMember(why.clone()));
             return link.drain(LAST_WORD_WAIT_MAX, &why).await;
         }
         let replicas = self.proposer.replicas.clone();
-        let attached = Attached(replicas.attach(id, link.version(), outbox(&link)), id, replicas.clone());
+        let attached = Attached(replicas.attach(id, outbox(&link)), id, replicas.clone());
         info!(replica = %id, "replica connected");
-        while let Some(message) = next_message(&mut receiver).await {
+        while let Some(message) = receiver.receive().await {
             // An expelled replica is not heard, whatever it goes on saying.
             if !replicas.holds(id, attached.0) {
                 link.drain(LAST_WORD_WAIT_MAX, "the replica is not a member").await;
@@ -144,10 +144,10 @@ impl Links {
 
     /// Says which log is ours and hears which is the peer's. A peer without a log gets the answer to its probe instead.
     async fn meet(&self, link: &Link, receiver: &mut LinkReceiver) -> Option<u128> {
-        link.send_frame(&Message::Log(self.proposer.raft.status().log).into()).ok()?;
-        match tokio::time::timeout(HELLO_TIMEOUT, next_message(receiver)).await {
-            Ok(Some(Message::Log(log))) => Some(log),
-            Ok(Some(Message::Query { id, json })) if json == auto_join::PROBE => {
+        link.send_frame(&Frame::Log(self.proposer.raft.status().log)).ok()?;
+        match tokio::time::timeout(HELLO_TIMEOUT, receiver.receive()).await {
+            Ok(Some(Frame::Log(log))) => Some(log),
+            Ok(Some(Frame::Query { id, json })) if json == auto_join::PROBE => {
                 let ordinal = self.config.replica_of(&link.peer().name)?;
                 auto_join::answer(link, id, &auto_join::offer(&self.proposer, ordinal).await).await;
                 None
@@ -156,15 +156,15 @@ impl Links {
         }
     }
 
-    fn on_replica_message(self: &Arc<Self>, from: ReplicaId, link: &Link, message: Message) {
+    fn on_replica_message(self: &Arc<Self>, from: ReplicaId, link: &Link, message: Frame) {
         let replicas = &self.proposer.replicas;
         match message {
-            Message::Raft(frame) => self.proposer.raft.step(from.0, &frame),
-            Message::Forward { id, command } => self.answer_forward(from, link, id, command),
-            Message::Forwarded { id, result } => replicas.answered(from, id, result),
-            Message::Query { id, json } => self.answer_query(link, id, json),
-            Message::Answer { id, result } => replicas.answered(from, id, result.map(String::into_bytes)),
-            Message::NoMember(why) => self.proposer.raft.told_removed(from.0, why),
+            Frame::Raft(frame) => self.proposer.raft.step(from.0, &frame),
+            Frame::Forward { id, command } => self.answer_forward(from, link, id, command),
+            Frame::Forwarded { id, result } => replicas.answered(from, id, result),
+            Frame::Query { id, json } => self.answer_query(link, id, json),
+            Frame::Answer { id, result } => replicas.answered(from, id, result.map(String::into_bytes)),
+            Frame::NoMember(why) => self.proposer.raft.told_removed(from.0, why),
             _ => debug!(replica = %from, "unexpected message between replicas"),
         }
     }

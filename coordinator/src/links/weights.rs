@@ -2,8 +2,8 @@
 
 use std::time::Instant;
 
-use millrace_core::message::Frame;
 use millrace_net::link::{Link, LinkReceiver};
+use millrace_types::message::Frame;
 
 use super::Links;
 

@@ -3,11 +3,11 @@
 use std::net::IpAddr;
 
 use axum::http::{HeaderMap, StatusCode, header};
-use millrace_api::auth::{authenticate_with, has_tenants, is_listed};
+use millrace_api::auth::{authenticate, has_tenants, is_listed};
 use millrace_api::cross_site::names_this_machine;
 use millrace_api::error::ApiError;
 use millrace_api::key_file::KeyFile;
-use millrace_core::cluster::Policy;
+use millrace_cluster::cluster::Policy;
 
 /// Headers that show a proxy on the way, or a web page of another origin.
 const RELAYED: [&str; 4] = ["forwarded", "x-forwarded-for", "x-real-ip", "origin"];
@@ -44,7 +44,7 @@ pub(super) fn viewer(policy: &Policy, keys: Keys, peer: Option<IpAddr>, headers:
     if !is_local(peer, headers) {
         return Err(refused("Beyond loopback, this page needs a key from the coordinators' --admin-key-file"));
     }
-    let caller = authenticate_with(policy, keys.api, headers)?;
+    let caller = authenticate(policy, keys.api, headers)?;
     if headers.contains_key(header::AUTHORIZATION) || headers.contains_key("x-api-key") {
         return Ok(Viewer::Tenant(caller.tenant));
     }
@@ -62,8 +62,8 @@ fn is_local(peer: Option<IpAddr>, headers: &HeaderMap) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::cluster::{ApiKeyDigest, Cluster, Command, Limits, PolicyCommand};
-    use millrace_core::identity::TenantKey;
+    use millrace_cluster::cluster::{ApiKeyDigest, Cluster, Command, Limits, PolicyCommand};
+    use millrace_types::identity::TenantKey;
 
     use super::*;
 
@@ -71,9 +71,9 @@ mod tests {
 
     fn cluster() -> Cluster {
         let (mut cluster, api_key, limits) = (Cluster::new(), Some(ApiKeyDigest::of("mlr-acme")), Limits::default());
-        cluster.apply(
+        cluster.apply_entry(
             1,
-            &Command::Policy(PolicyCommand::CreateTenant { name: "acme".into(), key: TenantKey([2; 32]), api_key, limits }),
+            &Command::Policy(PolicyCommand::CreateTenant { name: "acme".into(), key: TenantKey([2; 32]), api_key, limits }).into(),
         );
         cluster
     }
@@ -108,9 +108,9 @@ mod tests {
         assert_eq!(ask(&cluster, "127.0.0.1", &[("authorization", "Bearer EMPTY")]), Some(Viewer::Tenant("default".into())));
         assert_eq!(ask(&cluster, "127.0.0.1", &[]), Some(Viewer::Tenant("default".into())));
         assert_eq!(ask(&cluster, "127.0.0.1", &[("authorization", "Bearer mlr-wrong")]), None);
-        cluster.apply(
+        cluster.apply_entry(
             2,
-            &Command::Policy(PolicyCommand::SetConfig { if_version: None, set: vec![("auth.required".into(), Some(1))] }),
+            &Command::Policy(PolicyCommand::SetConfig { if_version: None, set: vec![("auth.required".into(), Some(1))] }).into(),
         );
         assert_eq!(ask(&cluster, "127.0.0.1", &[]), None);
         assert_eq!(ask(&cluster, "127.0.0.1", &[ACME]), Some(Viewer::Tenant("acme".into())));

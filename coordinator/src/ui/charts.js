@@ -12,8 +12,8 @@ const share = (part, whole) => (slice) => (total(slice, whole) ? (100 * total(sl
 const digits = (value) => String(Number(value.toPrecision(value < 10 ? 2 : 3)));
 const percent = (value) => `${digits(value)} %`;
 
-// Pairs of a latency and its number of requests. An older gateway lacks some fields.
-const countsOf = (buckets, field) => buckets.flatMap((bucket) => Object.entries(bucket[field] ?? {})).map(([us, count]) => [Number(us), count]);
+// Pairs of a latency and its number of requests.
+const countsOf = (buckets, field) => buckets.flatMap((bucket) => Object.entries(bucket[field])).map(([us, count]) => [Number(us), count]);
 
 function quantileOf(counts, share) {
   let left = share * sum(counts, ([, count]) => count);
@@ -33,7 +33,7 @@ function latency(title, field, bounds = []) {
   return { title, format: duration, lines, headline: (slice) => text(slice, 0.5), note: (slice) => span("warn", `p95 ${text(slice, 0.95)}`) };
 }
 
-const arrivals = (slice) => sum(slice.buckets, (bucket) => bucket.arrivals ?? bucket.requests) / slice.seconds;
+const arrivals = (slice) => total(slice, "arrivals") / slice.seconds;
 
 // The last line of each is its headline.
 const CHARTS = [

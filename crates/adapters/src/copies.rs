@@ -10,16 +10,16 @@ use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use crate::keeper::is_removed;
 use anyhow::{Context, Result, ensure};
 use bytesize::ByteSize;
 use data_encoding::HEXLOWER;
 use etcetera::base_strategy::{BaseStrategy, Xdg};
 use millrace_checkpoint::lora::LoraAdapter;
-use millrace_core::adapter_copies::is_removed;
-use millrace_core::message::{Adapter, AdapterCopy, AdapterDigest};
+use millrace_types::message::{Adapter, AdapterCopy, AdapterDigest};
 use parking_lot::Mutex;
 
-/// The files that a copy may have, by their number in [`Frame::AdapterRead`](millrace_core::message::Frame::AdapterRead).
+/// The files that a copy may have, by their number in [`Frame::AdapterRead`](millrace_types::message::Frame::AdapterRead).
 pub(super) const FILES: [&str; 3] = ["adapter_config.json", "adapter_model.safetensors", "adapter_model.bin"];
 /// Holds the highest log index at which a coordinator has wanted the copy.
 const WANTED_AT: &str = "log-index";
@@ -79,8 +79,21 @@ impl Copies {
             let folder = Path::new("millrace/adapters").join(cluster);
             copies.dir = bases.state_dir().map(|state| state.join(&folder));
             copies.cache_dir = Some(bases.cache_dir().join(&folder));
+            copies.stay_in_cache_if_read_only();
         }
         copies
+    }
+
+    /// A container may have a volume for its cache and no other place to write. Copies that are in that cache then stay there.
+    fn stay_in_cache_if_read_only(&mut self) {
+        let Some(cache_dir) = self.cache_dir.as_ref().filter(|dir| !digests_in(dir).is_empty()) else { return };
+        let Some(Err(error)) = self.dir.as_ref().map(|dir| DirBuilder::new().recursive(true).mode(0o700).create(dir)) else {
+            return;
+        };
+        if matches!(error.kind(), io::ErrorKind::ReadOnlyFilesystem | io::ErrorKind::PermissionDenied) {
+            tracing::warn!(dir = %cache_dir.display(), "LoRA adapters stay in the cache, because $XDG_STATE_HOME is not writable");
+            self.dir = self.cache_dir.take();
+        }
     }
 
     /// A coordinator's folder, beside the Raft log in `log_dir`.

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::keeper::{Fetch, Fetched, Keeper};
 use anyhow::{Context, Result, bail, ensure};
-use millrace_core::adapter_copies::{Fetch, Fetched, Keeper};
-use millrace_core::ids::{Epoch, Time};
-use millrace_core::message::{Adapter, AdapterCopy, AdapterDigest, AdapterList, Frame, Hello, Message, Role, WeightsSource};
 use millrace_net::dial::Dialer;
 use millrace_net::endpoint::Endpoint;
 use millrace_net::link::{Link, LinkReceiver};
+use millrace_types::ids::{Epoch, Time};
+use millrace_types::message::{Adapter, AdapterCopy, AdapterDigest, AdapterList, Frame, Hello, Role, WeightsSource};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
@@ -63,10 +63,8 @@ impl Keeping {
                 self.coordinators.lock().insert(link.peer().name.clone(), link.clone());
                 self.take_list(list);
             }
-            Frame::CopyAdapter(order, adapter) => self.copy(order, adapter, 0, link.clone()),
-            Frame::CopyAdapterAt(order, adapter, index) => self.copy(order, adapter, index, link.clone()),
-            Frame::AdaptersRemoved(digests) => return Some(self.remove(digests, 0)),
-            Frame::AdaptersRemovedAt(digests, index) => return Some(self.remove(digests, index)),
+            Frame::CopyAdapter(order, adapter, index) => self.copy(order, adapter, index, link.clone()),
+            Frame::AdaptersRemoved(digests, index) => return Some(self.remove(digests, index)),
             other => return Some(other),
         }
         None
@@ -131,7 +129,7 @@ impl Keeping {
         digests.retain(|digest| self.keeper.lock().on_removed(digest, removed_at));
         let (copies, removed) = (self.copies.clone(), digests.clone());
         spawn_blocking(move || copies.remove(&removed, removed_at));
-        Frame::AdaptersRemoved(digests)
+        Frame::AdaptersRemoved(digests, removed_at)
     }
 
     async fn fetch(&self, fetch: &Fetch, endpoint: &Endpoint, hello: &Hello) -> Fetched {
@@ -160,7 +158,7 @@ impl Keeping {
     /// Returns false if the peer has no copy.
     async fn fetch_from(&self, peer: &WeightsSource, fetch: &Fetch, endpoint: &Endpoint, hello: &Hello) -> Result<bool> {
         let address = peer.address.parse().map_err(|error| anyhow::anyhow!("its address: {error}"))?;
-        // A coordinator of release 0.8 would take the greeting for adapters for a node's control connection.
+        // A coordinator gives its copies on the link on which it answers about weights.
         let hello = match peer.role {
             Role::Coordinator => Hello::for_weights(hello.cluster.clone(), hello.name.clone(), hello.instance),
             _ => hello.for_adapters(),
@@ -179,7 +177,7 @@ impl Keeping {
                 match timeout(PIECE_TIMEOUT, receiver.receive()).await.context("it does not answer")? {
                     Some(Frame::AdapterPiece(piece)) => return Ok(piece),
                     // A coordinator begins with the first, and a node with the second, which only another node has read already.
-                    Some(Frame::WeightsReady | Frame::Message(Message::Lanes { .. })) => {}
+                    Some(Frame::WeightsReady | Frame::Lanes { .. }) => {}
                     Some(_) => bail!("it sent another frame"),
                     None => bail!("{}", link.closed().await),
                 }

@@ -1,9 +1,10 @@
 //! Copies of the LoRA adapters that were added at run time, which nodes and coordinators both keep (`docs/lora.md`).
 //!
 //! [`Copies`] is the folder on disk, and [`Keeping`] gets missing copies from other processes and gives them its own. The rules are in
-//! [`millrace_core::adapter_copies`].
+//! [`crate::keeper`].
 
 mod copies;
+pub mod keeper;
 mod keeping;
 
 pub use copies::Copies;

@@ -22,26 +22,17 @@ use serde_json::Value;
 
 use crate::error::ApiError;
 use crate::fields::{Fields, Object};
-use crate::generation::{Accepted, Context, GrammarCheck};
+use crate::generation::{Context, Generation, GrammarCheck};
 use crate::transcript::{Counts, End, Token};
 
+pub use crate::api_kind::Api;
 pub use embeddings::{Embeddings, ScoreRequest, ScoreRoute, Scorer};
 pub use messages::{count_tokens, thread};
 pub use responses::{count_input_tokens, stored};
 pub use tokenize::{detokenize, tokenize, tokenizer_info};
 
-/// The APIs that generate text.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Api {
-    /// OpenAI's `/v1/completions`.
-    Completions,
-    /// OpenAI's `/v1/chat/completions`.
-    Chat,
-    /// OpenAI's `/v1/responses`.
-    Responses,
-    /// Anthropic's `/v1/messages`.
-    Messages,
-}
+/// A request, and the writer of its response.
+pub type Accepted = (Generation, Box<dyn Writer>);
 
 impl Api {
     /// The API whose error format applies under `path`.
@@ -96,7 +87,6 @@ impl Api {
     ///
     /// # Errors
     /// Names the field.
-    #[doc(hidden)]
     pub fn take(self, context: &Context, body: &mut Object, keeps_states: bool) -> Result<Accepted, ApiError> {
         if self != Self::Chat {
             return self.read_fields(context, Fields::new(body), keeps_states);
@@ -140,7 +130,6 @@ impl Api {
     }
 
     /// The events that end a failed stream, for a failover proxy, which has no [`Writer`].
-    #[doc(hidden)]
     #[must_use]
     pub fn failure_events(self, head: &Head, body: &Value, events: u64) -> Vec<Event> {
         let mut last = vec![self.error_event(body.clone(), events)];
@@ -194,7 +183,7 @@ pub struct Head {
 impl Head {
     /// The id of a tool call or another item of a choice.
     fn item_id(&self, prefix: &str, choice: usize, item: usize) -> String {
-        let low = millrace_core::sampling::mix(self.id as u64 ^ ((choice as u64) << 32 | item as u64));
+        let low = millrace_types::sampling::mix(self.id as u64 ^ ((choice as u64) << 32 | item as u64));
         format!("{prefix}_{:08x}{low:016x}", (self.id >> 96) as u32)
     }
 }
@@ -235,16 +224,13 @@ pub trait Writer: Send {
     }
 
     /// Events without content, which keep a silent stream's connection open. `choice` has not ended, and `counts` are its own.
-    #[doc(hidden)]
     fn keep_alive(&mut self, head: &Head, choice: usize, counts: Counts) -> Vec<Event>;
 
     /// Says that another gateway began the stream, and how many numbered events the client has, or 0 if that is not known.
     /// Keep-alives are among them, and a replay of the tokens does not repeat those.
-    #[doc(hidden)]
     fn resume(&mut self, _events: u64) {}
 
     /// The event that follows the [error event](Api::error_event) with this `body`, if the format has one.
-    #[doc(hidden)]
     fn failed(&self, _head: &Head, _body: &Value) -> Option<Event> {
         None
     }

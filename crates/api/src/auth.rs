@@ -1,19 +1,14 @@
 //! Who asks: `Authorization: Bearer KEY` or `x-api-key: KEY` names the tenant. Nothing in a body does.
 
 use axum::http::{HeaderMap, StatusCode, header};
-use millrace_core::cluster::{ApiKeyDigest, Limits, Policy};
+use millrace_cluster::cluster::{ApiKeyDigest, Limits, Policy};
 
 use super::error::ApiError;
-use super::key_file::KeyFile;
+use super::key_file::{API_KEY_BYTES_MAX, KeyFile};
 use millrace_control::types::DEFAULT_TENANT;
-
-#[allow(deprecated)]
-pub use crate::compat::authenticate;
 
 /// What all keys of this cluster begin with.
 pub const API_KEY_PREFIX: &str = "mlr-";
-/// Bytes of an API key; a longer one is not looked up.
-pub const API_KEY_BYTES_MAX: usize = 512;
 /// What a client that must send a key sends in place of none.
 const PLACEHOLDERS: [&str; 2] = ["EMPTY", "none"];
 
@@ -30,16 +25,14 @@ pub struct Caller {
 ///
 /// # Errors
 /// 401: an unknown key, or none where one is needed.
-#[doc(hidden)]
-pub fn authenticate_with(policy: &Policy, file: Option<&KeyFile>, headers: &HeaderMap) -> Result<Caller, ApiError> {
+pub fn authenticate(policy: &Policy, file: Option<&KeyFile>, headers: &HeaderMap) -> Result<Caller, ApiError> {
     identify(policy, file, headers).map(|(caller, _)| caller)
 }
 
-/// [`authenticate_with`], and the digest of the key that was accepted, if any.
+/// [`authenticate`], and the digest of the key that was accepted, if any.
 ///
 /// # Errors
 /// The same.
-#[doc(hidden)]
 pub fn identify(policy: &Policy, file: Option<&KeyFile>, headers: &HeaderMap) -> Result<(Caller, Option<ApiKeyDigest>), ApiError> {
     let bearer = headers.get(header::AUTHORIZATION).and_then(|value| bearer(value.to_str().ok()?));
     // Anthropic's clients use this header. A proxy in between may set it for its own purposes, so a bearer token comes first.
@@ -105,7 +98,6 @@ pub fn is_listed(file: &KeyFile, headers: &HeaderMap) -> bool {
 }
 
 /// The digest of the request's bearer token, if it is one of the file's keys.
-#[doc(hidden)]
 #[must_use]
 pub fn listed_key(file: &KeyFile, headers: &HeaderMap) -> Option<ApiKeyDigest> {
     let key = headers.get(header::AUTHORIZATION).and_then(|value| bearer(value.to_str().ok()?))?;
@@ -130,8 +122,8 @@ fn refused(message: &str) -> ApiError {
 #[cfg(test)]
 mod tests {
     use axum::http::HeaderValue;
-    use millrace_core::cluster::{Cluster, Command, PolicyCommand};
-    use millrace_core::identity::TenantKey;
+    use millrace_cluster::cluster::{Cluster, Command, PolicyCommand};
+    use millrace_types::identity::TenantKey;
 
     use super::*;
 
@@ -139,15 +131,15 @@ mod tests {
         let mut cluster = Cluster::new();
         let limits = Limits { running_max: 3, ..Limits::default() };
         let (key, api_key) = (TenantKey([2; 32]), Some(ApiKeyDigest::of("mlr-secret")));
-        cluster.apply(1, &Command::PutTenant { name: DEFAULT_TENANT.into(), key: TenantKey([1; 32]) });
-        cluster.apply(2, &Command::Policy(PolicyCommand::CreateTenant { name: "acme".into(), key, api_key, limits }));
+        cluster.apply_entry(1, &Command::PutTenant { name: DEFAULT_TENANT.into(), key: TenantKey([1; 32]) }.into());
+        cluster.apply_entry(2, &Command::Policy(PolicyCommand::CreateTenant { name: "acme".into(), key, api_key, limits }).into());
         cluster
     }
 
     fn ask(cluster: &Cluster, authorization: Option<&str>) -> Result<String, StatusCode> {
         let mut headers = HeaderMap::new();
         authorization.map(|value| headers.insert(header::AUTHORIZATION, HeaderValue::from_str(value).unwrap()));
-        authenticate(cluster.policy(), &headers).map(|caller| caller.tenant).map_err(|error| error.status)
+        authenticate(cluster.policy(), None, &headers).map(|caller| caller.tenant).map_err(|error| error.status)
     }
 
     #[test]
@@ -164,7 +156,7 @@ mod tests {
             assert_eq!(ask(&cluster, Some(none)).as_deref(), Ok(DEFAULT_TENANT), "{none:?} is what clients send that have no key");
         }
         let set = vec![("auth.required".into(), Some(1))];
-        cluster.apply(3, &Command::Policy(PolicyCommand::SetConfig { if_version: None, set }));
+        cluster.apply_entry(3, &Command::Policy(PolicyCommand::SetConfig { if_version: None, set }).into());
         for none in foreign.map(Some).into_iter().chain([None]) {
             assert_eq!(ask(&cluster, none), Err(StatusCode::UNAUTHORIZED), "{none:?}");
         }
@@ -188,7 +180,7 @@ mod tests {
     fn a_refusal_has_openais_shape_and_does_not_repeat_the_key() {
         let mut headers = HeaderMap::new();
         headers.insert(header::AUTHORIZATION, HeaderValue::from_static("Bearer mlr-very-secret"));
-        let body = authenticate(cluster().policy(), &headers).unwrap_err().body();
+        let body = authenticate(cluster().policy(), None, &headers).unwrap_err().body();
         assert_eq!((&body["error"]["code"], &body["error"]["type"]), (&"invalid_api_key".into(), &"invalid_request_error".into()));
         assert!(!body.to_string().contains("very-secret"));
     }

@@ -13,9 +13,9 @@ use super::error::ApiError;
 /// Bytes of a request body.
 pub const BODY_BYTES_MAX: usize = 8 << 20;
 /// Time in which a body must have come.
-pub const BODY_WAIT_MAX: Duration = Duration::from_secs(30);
+pub(crate) const BODY_WAIT_MAX: Duration = Duration::from_secs(30);
 /// Bytes of a body that is too large which are still read, so that the client hears why instead of a broken connection.
-pub const DISCARD_BYTES_MAX: usize = 256 << 20;
+pub(crate) const DISCARD_BYTES_MAX: usize = 256 << 20;
 
 /// The whole body; it may have `more_bytes` for images and for what comes before the client's own.
 pub async fn read(headers: &HeaderMap, body: Body, more_bytes: usize) -> Result<Bytes, ApiError> {

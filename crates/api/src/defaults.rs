@@ -9,7 +9,6 @@ use crate::fields::Object;
 
 /// The flags, for `#[command(flatten)]`.
 #[derive(clap::Args, Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct DefaultArgs {
     /// Seed of the requests that name none: after each start, the same requests in the same order get the same output [default: random]
     #[arg(long, value_name = "N")]

@@ -5,7 +5,7 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use millrace_checkpoint::{GrammarSubject, TextError};
 use millrace_control::failure::FailureReason;
-use millrace_memory::Shortage;
+use millrace_host::Shortage;
 use serde_json::{Value, json};
 
 use millrace_control::models::Unbound;
@@ -56,13 +56,18 @@ impl ApiError {
 
     /// A request that was accepted and has no whole answer.
     pub fn failed(kind: FailureKind, detail: &str) -> Self {
+        Self::failed_for(kind, None, detail)
+    }
+
+    /// [`Self::failed`], where a `reason` may choose a narrower code.
+    pub fn failed_for(kind: FailureKind, reason: Option<FailureReason>, detail: &str) -> Self {
         if let Some(cause) = detail.strip_prefix(GRAMMAR_PREFIX).filter(|cause| GrammarSubject::blames_tools(cause)) {
-            return Self { param: Some("tools".into()), ..Self::failed(kind, cause) };
+            return Self { param: Some("tools".into()), ..Self::failed_for(kind, reason, cause) };
         }
 
         let advised_s = split_advice(detail).map_or(1, |(_, seconds)| seconds);
         let temporary = |status, code, seconds| Self { retry_after_s: Some(seconds), ..Self::new(status, code, detail) };
-        match FailureReason::of(detail).filter(|reason| reason.kind() == kind) {
+        match reason {
             Some(FailureReason::ImageMemory) => return Self::no_memory(detail, true),
             Some(FailureReason::MemoryShortage) => return Self::no_memory(detail, false),
             Some(FailureReason::SloMissed) => return temporary(StatusCode::TOO_MANY_REQUESTS, "objective", advised_s),
@@ -75,7 +80,7 @@ impl ApiError {
                 );
             }
             Some(FailureReason::Suspended) => return temporary(StatusCode::SERVICE_UNAVAILABLE, "nodes_lost", advised_s),
-            _ => {}
+            None => {}
         }
 
         let (status, code) = match kind {
@@ -103,7 +108,6 @@ impl ApiError {
     }
 
     /// Sets the wait before a retry, and states it in the message too, because an error in a stream has no headers.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_retry_after(self, seconds: u32) -> Self {
         let cause = split_advice(&self.message).map_or(&self.message[..], |(cause, _)| cause);
@@ -131,7 +135,8 @@ impl From<SubmitError> for ApiError {
     fn from(error: SubmitError) -> Self {
         let message = error.to_string();
         match error {
-            SubmitError::NoCapacity | SubmitError::OverLimit(_) => Self::failed(FailureKind::NoCapacity, &message),
+            SubmitError::NoCapacity => Self::failed(FailureKind::NoCapacity, &message),
+            SubmitError::OverLimit(_) => Self::failed_for(FailureKind::NoCapacity, Some(FailureReason::OverLimit), &message),
             SubmitError::TooLate { retry_after_s, .. } => {
                 let error = Self::new(StatusCode::TOO_MANY_REQUESTS, "objective", message);
                 Self { retry_after_s: Some(retry_after_s), ..error }
@@ -143,9 +148,7 @@ impl From<SubmitError> for ApiError {
                 Self { retry_after_s: Some(1), ..error }
             }
             SubmitError::TooLong { .. } => Self { code: "context_length_exceeded", ..Self::invalid(None, message) },
-            SubmitError::Invalid(detail) if FailureReason::of(&detail) == Some(FailureReason::Suspended) => {
-                Self::failed(FailureKind::Rejected, &detail)
-            }
+            SubmitError::Suspended(_) => Self::failed_for(FailureKind::Rejected, Some(FailureReason::Suspended), &message),
             SubmitError::Invalid(_) => Self::invalid(None, message),
         }
     }
@@ -164,7 +167,7 @@ impl From<Unbound> for ApiError {
 impl From<Shortage> for ApiError {
     fn from(shortage: Shortage) -> Self {
         if !shortage.is_final {
-            crate::resources::note(crate::resources::Resource::Memory);
+            crate::resources::note(millrace_admin::health::Resource::Memory);
         }
         Self::no_memory(format!("the server cannot take this request: {shortage}"), shortage.is_final)
     }

@@ -79,7 +79,7 @@ fn check_size(bytes: &[u8], context_max: usize) -> Result<(), ApiError> {
             return Err(ApiError::invalid(None, format!("the body holds too many JSON values; the limit is about {limit}")));
         }
     }
-    Ok(millrace_memory::check(total as u64 * VALUE_BYTES)?)
+    Ok(millrace_host::check(total as u64 * VALUE_BYTES)?)
 }
 
 fn skip_string(bytes: &mut std::slice::Iter<u8>) {

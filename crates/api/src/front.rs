@@ -9,7 +9,7 @@
 use std::fmt;
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
-use millrace_core::ids::TokenId;
+use millrace_types::ids::TokenId;
 use serde::{Deserialize, Serialize};
 
 use super::error::ApiError;
@@ -21,31 +21,24 @@ pub const NOTED: HeaderValue = HeaderValue::from_static("noted");
 /// In a response, the fingerprint of the model that produced it, in hexadecimal. In a request, the only fingerprint that may serve it.
 pub const FINGERPRINT_HEADER: &str = "x-millrace-fingerprint";
 /// In a response, the digest of the LoRA adapter that produced it, in hexadecimal. In a request, the only digest that may serve it.
-#[doc(hidden)]
 pub const ADAPTER_HEADER: &str = "x-millrace-adapter";
 /// The error code of a request whose [`ADAPTER_HEADER`] cannot be met.
-#[doc(hidden)]
 pub const ADAPTER_CHANGED: &str = "adapter_changed";
 /// In a request: if this gateway answers 404 or 503, the proxy asks another, which counts and lists the request.
-#[doc(hidden)]
 pub const TENTATIVE_HEADER: HeaderName = HeaderName::from_static("x-millrace-tentative");
 /// In a request that is resumed: how many named events the client has.
-#[doc(hidden)]
 pub const EVENTS_HEADER: HeaderName = HeaderName::from_static("x-millrace-events");
 /// Ends each but the last of the events that one note covers. It is an empty line to any reader of server-sent events, but a front
 /// splits only at `\n\n`, so it passes on all of a token's events or none.
-#[doc(hidden)]
 pub const JOINT: &str = "\n\r\n";
 /// What a note covers when its token has no event: an empty comment.
-#[doc(hidden)]
 pub const NO_EVENT: &str = ":";
 /// The comment line before the events that end a stream, well or with an error. Nothing is resumed after them.
-#[doc(hidden)]
 pub const OVER: &str = ": over";
 /// Tokens of all choices that a front keeps of one answer; an answer that grows longer cannot be resumed.
 pub const KEPT_TOKENS_MAX: usize = 1 << 17;
 /// Bytes of what a front hands over, as JSON: [`KEPT_TOKENS_MAX`] numbers of ten digits, with room.
-pub const RESUME_BYTES_MAX: usize = 2 << 20;
+pub(crate) const RESUME_BYTES_MAX: usize = 2 << 20;
 
 /// How a request is carried: the value of [`HEADER`], `id=<32 hex digits> created=<s> seed=<number> resume=<bytes>`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -104,7 +97,6 @@ pub enum Note {
 }
 
 /// Whether another gateway counts the request that this one refuses with `error`; see [`TENTATIVE_HEADER`].
-#[doc(hidden)]
 #[must_use]
 pub fn is_counted_elsewhere(headers: &HeaderMap, error: &ApiError) -> bool {
     matches!(error.status, StatusCode::NOT_FOUND | StatusCode::SERVICE_UNAVAILABLE) && headers.contains_key(TENTATIVE_HEADER)

@@ -2,7 +2,7 @@
 //!
 //! `prompt` makes its tokens, `sampling` reads the fields that all APIs share, `caching` finds the prefixes to retain, and
 //! `breakpoints` the places at which later prompts will resume.
-//! [`crate::transcript`] turns the sampled tokens into events, and an adapter's [`Writer`] puts those in its API's format.
+//! [`crate::transcript`] turns the sampled tokens into events, and an adapter's [`Writer`](crate::adapters::Writer) puts those in its API's format.
 
 mod breakpoints;
 mod caching;
@@ -20,11 +20,10 @@ use std::sync::Arc;
 
 use millrace_checkpoint::{Checkpoint, Special, TokenCache};
 use millrace_control::types::Extras;
-use millrace_core::identity::TenantKey;
-use millrace_core::ids::TokenId;
-use millrace_core::sampling::Sampling;
+use millrace_types::identity::TenantKey;
+use millrace_types::ids::TokenId;
+use millrace_types::sampling::Sampling;
 
-use crate::adapters::Writer;
 use crate::chat::{AnswerCheck, Overrides, Parser};
 use crate::request::Rules;
 use crate::transcript::Finish;
@@ -35,15 +34,13 @@ pub(crate) use rendered::common_length;
 /// Choices of a stream that a failover proxy can resume. A request may have as many choices as memory allows.
 pub const CHOICES_MAX: usize = crate::request::PROMPTS_MAX;
 /// The memory that a gateway keeps for a choice from the start of its request, beside its prompt and tokens.
-#[doc(hidden)]
 pub const CHOICE_BYTES: usize = 4 << 10;
 /// The [`Generation::option_bytes`] of the choices that run at a time. A prefill node may pass all of them on at once, over a link
 /// that tenants share.
-#[doc(hidden)]
 pub const RUNNING_OPTION_BYTES_MAX: usize = 40 << 20;
 /// Log probabilities of all prompts of one request: for each position, two more than its alternatives. They arrive at once, and as
 /// JSON each takes some hundred bytes of memory.
-pub const RESPONSE_SCORES_MAX: usize = 1 << 21;
+pub(crate) const RESPONSE_SCORES_MAX: usize = 1 << 21;
 
 /// What a request is checked against.
 #[derive(Clone, Copy)]
@@ -54,8 +51,6 @@ pub struct Context<'a> {
     pub overrides: Overrides,
     /// Tokens of a KV block: the prefix cache stores only whole ones.
     pub block_tokens: u32,
-    /// False during an upgrade from protocol 2, when the model's default penalties cannot be applied.
-    pub takes_options: bool,
     /// Where the caller's earlier texts have their tokens.
     pub token_cache: Option<(&'a TokenCache, TenantKey)>,
     /// The longest sequence that a node's KV pool holds.
@@ -70,7 +65,6 @@ impl<'a> From<Rules<'a>> for Context<'a> {
             rules,
             overrides: Overrides::default(),
             block_tokens: 16,
-            takes_options: false,
             token_cache: None,
             pool_tokens: usize::MAX,
             switched_defaults: None,
@@ -155,6 +149,3 @@ pub struct Decoding {
     /// The request only fills the cache. Its one token is left out of the response and of usage.
     pub is_prewarm: bool,
 }
-
-/// A request, and the writer of its response.
-pub type Accepted = (Generation, Box<dyn Writer>);

@@ -9,11 +9,11 @@ use std::sync::LazyLock;
 
 use data_encoding::{BASE64, Encoding};
 use millrace_checkpoint::vision::image_mark;
-use millrace_core::message::IMAGE_BYTES_MAX;
+use millrace_types::message::IMAGE_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::adapters::Api;
+use crate::api_kind::Api;
 use crate::error::ApiError;
 use crate::fields::{Fields, Object};
 pub use fetch::{AllowedHost, Fetcher};
@@ -28,7 +28,6 @@ const FIELD: &str = "millrace_images";
 
 /// An image that was taken out of a body.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Attachment {
     /// Where it was.
     pub place: Place,
@@ -38,7 +37,6 @@ pub struct Attachment {
 
 /// How a request gives an image.
 #[derive(Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Source {
     /// Its bytes.
     File(Vec<u8>),
@@ -61,14 +59,12 @@ pub struct Place {
     #[serde(default)]
     pub(crate) is_low_detail: bool,
     /// The pixels of the largest image that a node encodes, if that is less than the model's own.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pixels_max: Option<u64>,
 }
 
 /// What the prompt needs to know of an image.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Description {
     /// Where it was.
     pub place: Place,
@@ -150,7 +146,6 @@ pub fn take(api: Api, body: &mut Object, images_max: usize) -> Result<Vec<Attach
 }
 
 /// Removes the results of tools from a body, so that [`take`] finds only the images that a user has attached.
-#[doc(hidden)]
 pub fn clear_tool_results(api: Api, body: &mut Object) {
     let param = if api == Api::Responses { "input" } else { "messages" };
     for item in body.get_mut(param).and_then(Value::as_array_mut).into_iter().flatten() {

@@ -4,11 +4,13 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use millrace_core::cluster::ApiKeyDigest;
+use millrace_cluster::cluster::ApiKeyDigest;
 use tokio::sync::watch;
 
-use crate::auth::API_KEY_BYTES_MAX;
 use crate::reload;
+
+/// Bytes of an API key; a longer one is not looked up.
+pub const API_KEY_BYTES_MAX: usize = 512;
 
 /// The keys that the file holds now.
 #[derive(Clone)]
@@ -19,7 +21,7 @@ impl KeyFile {
     ///
     /// # Errors
     /// The file is unreadable, has no key, or has a line that cannot be a bearer token. No error repeats a key.
-    pub async fn load_as(flag: &str, path: &Path) -> Result<Self> {
+    pub async fn load(flag: &str, path: &Path) -> Result<Self> {
         reload::watch(format!("{flag} {}", path.display()), [path.into()], |[bytes]| parse(bytes)).await.map(Self)
     }
 

@@ -1,6 +1,8 @@
 //! Takes connections for a gateway or a front: a bounded number, and none that says nothing for long. `axum::serve` bounds neither, and each
 //! connection is an open file, which the log needs too.
 
+mod connection;
+mod http2;
 mod liveness;
 
 use std::net::IpAddr;
@@ -16,12 +18,9 @@ use socket2::SockRef;
 use tokio::net::TcpListener;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
-pub(crate) use self::liveness::PAUSE_MAX;
-use crate::connection::Connection;
+use self::connection::Connection;
+use self::liveness::PAUSE_MAX;
 use crate::server::Server;
-
-#[allow(deprecated)]
-pub use crate::compat::serve;
 
 /// Connections at a time, where the process may have files enough: so many, or one for so much of the memory limit if that is more.
 const CONNECTIONS_MIN: u64 = 8192;
@@ -80,7 +79,7 @@ impl Places {
 
 /// Serves until `stop` ends, then finishes what runs. While a connection too many waits, idle ones are closed.
 /// TLS and shutdown are as `server` says.
-pub async fn serve_as(server: Server, listener: TcpListener, router: Router, stop: impl Future<Output = ()>) {
+pub async fn serve(server: Server, listener: TcpListener, router: Router, stop: impl Future<Output = ()>) {
     serve_within((connections_max(), HEAD_WAIT_MAX), server, listener, router, stop).await;
 }
 
@@ -128,7 +127,6 @@ async fn serve_within(
 }
 
 /// For the start of a server whose hard limit on open files allows few connections.
-#[doc(hidden)]
 pub fn file_limit_warning() -> Option<String> {
     let connections = connections_max();
     let files = getrlimit(Resource::Nofile).current?;
@@ -150,7 +148,7 @@ fn connections_max() -> u32 {
 }
 
 pub(crate) fn connections_in_memory() -> u32 {
-    static MEMORY_BYTES: std::sync::LazyLock<u64> = std::sync::LazyLock::new(|| millrace_memory::Limit::tightest().bytes);
+    static MEMORY_BYTES: std::sync::LazyLock<u64> = std::sync::LazyLock::new(|| millrace_host::Limit::tightest().bytes);
     (*MEMORY_BYTES / MEMORY_PER_CONNECTION_BYTES).clamp(CONNECTIONS_MIN, 1 << 24) as u32
 }
 

@@ -15,7 +15,6 @@ const PREFLIGHT_LIFETIME: Duration = Duration::from_secs(600);
 
 /// Options of the API.
 #[derive(clap::Args, Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct ApiArgs {
     /// Let web pages of these origins call the API, e.g. https://chat.example.com; * allows all
     #[arg(long, value_name = "ORIGIN", env = "MILLRACE_CORS_ORIGINS", value_delimiter = ',', value_parser = parse_origin)]

@@ -5,8 +5,8 @@
 
 mod excerpt;
 
-use millrace_core::ids::TokenId;
-use millrace_core::message::{Breakpoint, PromptImages};
+use millrace_types::ids::TokenId;
+use millrace_types::message::{Breakpoint, PromptImages};
 use serde_json::{Value, json};
 
 use crate::adapters::Api;
@@ -14,7 +14,6 @@ use crate::chat::Delta;
 use crate::fields::Object;
 use crate::generation::{Context, Generation};
 
-#[doc(hidden)]
 pub use self::excerpt::{Excerpt, grown_prompt};
 
 /// They differ in their first token.
@@ -32,7 +31,6 @@ pub struct Answer {
 
 /// The start of the next question's prompt.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct History {
     pub tokens: Vec<TokenId>,
     pub images: PromptImages,

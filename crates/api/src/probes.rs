@@ -2,7 +2,6 @@
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-pub use millrace_probes::{HealthServer, Probe, ready_response};
 
 use crate::error::ApiError;
 
@@ -12,14 +11,11 @@ pub const STALE_HEADER: HeaderName = HeaderName::from_static("x-millrace-stale")
 /// Set on `/readyz` by a gateway that is shutting down, and will finish or fail its running requests itself.
 pub const STOPPING_HEADER: HeaderName = HeaderName::from_static("x-millrace-stopping");
 /// Makes a request for `/readyz` on an API port fill whole packets. The response repeats it, so that it fills them too.
-#[doc(hidden)]
 pub const PADDING_HEADER: HeaderName = HeaderName::from_static("x-millrace-padding");
 /// The length of [`PADDING_HEADER`]: more than a jumbo frame.
-#[doc(hidden)]
 pub const PADDING_BYTES: usize = 10_000;
 
 /// The padding that the response to a probe with these headers carries.
-#[doc(hidden)]
 #[must_use]
 pub fn padding_of(request: &HeaderMap) -> Option<[(HeaderName, HeaderValue); 1]> {
     request.get(PADDING_HEADER).map(|padding| [(PADDING_HEADER, padding.clone())])

@@ -2,17 +2,14 @@
 
 use millrace_checkpoint::Checkpoint;
 
-#[allow(deprecated)]
-pub use crate::compat::{ChatBody, Common, CompletionBody, Shape, Wanted};
-
 /// Prompts in one completions request.
-pub const PROMPTS_MAX: usize = 1024;
+pub(crate) const PROMPTS_MAX: usize = 1024;
 /// Stop strings of one request.
-pub const STOPS_MAX: usize = 32;
+pub(crate) const STOPS_MAX: usize = 32;
 /// Bytes of one stop string.
-pub const STOP_BYTES_MAX: usize = 512;
+pub(crate) const STOP_BYTES_MAX: usize = 512;
 /// Tokens of an answer when a completions request names none, as OpenAI has it.
-pub const COMPLETION_TOKENS_DEFAULT: u32 = 16;
+pub(crate) const COMPLETION_TOKENS_DEFAULT: u32 = 16;
 
 /// What requests are checked against.
 #[derive(Clone, Copy)]

@@ -3,7 +3,7 @@
 //! The id of a response in the Responses or Messages API opens its stored conversation for any caller of the tenant. So only the client
 //! and the response store get it, and everything else gets a one-way hash of it. The other APIs store nothing, and have one id for both.
 
-use crate::adapters::Api;
+use crate::api_kind::Api;
 
 /// Hexadecimal digits of an id.
 const DIGITS: usize = 32;

@@ -8,8 +8,8 @@ use std::sync::Once;
 use std::time::{Duration, Instant};
 
 use axum::http::HeaderMap;
+use millrace_admin::health::{Resource, Shortage};
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 
 /// Lists what the proxy that sends a probe is short of.
 pub const HEADER: &str = "x-millrace-short-of";
@@ -37,22 +37,6 @@ static SEEN: Mutex<BTreeMap<Shortage, Instant>> = Mutex::new(BTreeMap::new());
 static STALLS: Mutex<VecDeque<Instant>> = Mutex::new(VecDeque::new());
 /// The last tick of the timer, and the end of the last stall that can have closed a link.
 static TICKS: Mutex<(Option<Instant>, Option<Instant>)> = Mutex::new((None, None));
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-#[non_exhaustive]
-pub enum Resource {
-    Cpu,
-    Memory,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct Shortage {
-    pub resource: Resource,
-    /// `None` for this process.
-    pub proxy: Option<IpAddr>,
-}
 
 /// Seconds on a core, and seconds spent waiting for one.
 #[derive(Clone, Copy, Debug, Default)]
@@ -82,7 +66,6 @@ pub fn frequent_stalls() -> Option<usize> {
 }
 
 /// Whether this process has just stood still for long enough to lose a link. The timer may not have noticed yet.
-#[doc(hidden)]
 pub fn has_stalled() -> bool {
     let (last_tick, last_stall) = *TICKS.lock();
     last_tick.is_some_and(|at| at.elapsed() >= LINK_STALL_MIN) || last_stall.is_some_and(|at| at.elapsed() < LINK_RECOVERY)

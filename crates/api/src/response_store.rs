@@ -13,7 +13,6 @@ const QUOTA_DEFAULT: ByteSize = ByteSize::gib(1);
 
 /// The flags, for `#[command(flatten)]`.
 #[derive(clap::Args, Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct ResponseStoreArgs {
     /// Store the Responses API's responses in this directory, which all coordinators share, or in S3, which the AWS_* variables
     /// configure [default: nowhere; for `serve` and `local up`, in the cluster's directory]
@@ -36,7 +35,6 @@ pub struct ResponseStoreArgs {
 
 /// Where responses are stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Location {
     /// A directory.
     Directory(PathBuf),
@@ -109,7 +107,6 @@ impl fmt::Display for Location {
 ///
 /// # Errors
 /// It is none, or zero.
-#[doc(hidden)]
 pub fn parse_time(text: &str) -> Result<Duration, &'static str> {
     let time = millrace_files::units::parse_duration(text);
     let time = time.filter(|time| time.subsec_nanos() == 0 && (1..=u64::from(u32::MAX)).contains(&time.as_secs()));

@@ -18,7 +18,6 @@ const LINGER_MAX: Duration = Duration::from_millis(500);
 
 /// Options of a process that serves the API.
 #[derive(clap::Args, Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct ServerArgs {
     /// Serve /livez, /readyz and /metrics on this address, over plain HTTP
     #[arg(long, value_name = "IP:PORT")]
@@ -53,7 +52,6 @@ impl Server {
     }
 
     /// As [`Server::new`], but HTTPS also offers HTTP/2.
-    #[doc(hidden)]
     pub async fn with_http2(args: &ServerArgs, exit_with_parent: bool) -> Result<Self> {
         Self::load(args, exit_with_parent, true).await
     }

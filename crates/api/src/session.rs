@@ -1,7 +1,7 @@
 //! The session id that agents send with each turn. Requests without one are recognised by their prefix.
 
 use axum::http::HeaderMap;
-use millrace_core::sampling::mix;
+use millrace_types::sampling::mix;
 
 /// The first that is present counts, so a subagent's id comes before its parent's.
 const HEADERS: [&str; 8] = [

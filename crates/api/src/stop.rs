@@ -26,7 +26,7 @@ impl StopFilter {
 
     /// The stop string that was found.
     #[must_use]
-    pub fn matched(&self) -> Option<&str> {
+    pub(crate) fn matched(&self) -> Option<&str> {
         self.matched.map(|index| self.stops[index].as_str())
     }
 

@@ -4,8 +4,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use millrace_admin::health::Figures;
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 
 /// The counters.
 #[derive(Debug, Default)]
@@ -13,26 +13,6 @@ pub struct Traffic {
     figures: Mutex<Figures>,
     /// Apart from the others, so that a token takes no lock.
     output_tokens: AtomicU64,
-}
-
-/// Their values at a moment.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Figures {
-    /// Answers that reached their end.
-    pub ended: u64,
-    /// Requests that were refused or whose answer failed.
-    pub failed: u64,
-    /// Tokens of the prompts of `ended`.
-    pub prompt_tokens: u64,
-    /// Those of them that were cached.
-    pub cached_tokens: u64,
-    /// Tokens written.
-    pub output_tokens: u64,
-    /// First tokens among them.
-    pub first_tokens: u64,
-    /// Time until them, from the arrival of the request, microseconds, summed.
-    pub first_token_us: u64,
 }
 
 impl Traffic {
@@ -65,32 +45,6 @@ impl Traffic {
     #[must_use]
     pub fn figures(&self) -> Figures {
         Figures { output_tokens: self.output_tokens.load(Ordering::Relaxed), ..*self.figures.lock() }
-    }
-}
-
-impl Figures {
-    /// The sum of two gateways' figures.
-    #[must_use]
-    pub fn plus(self, other: Self) -> Self {
-        self.each(other, u64::saturating_add)
-    }
-
-    /// What happened between `before` and these. A gateway that started anew in between counts from 0.
-    #[must_use]
-    pub fn since(self, before: Self) -> Self {
-        self.each(before, |now, before| now.checked_sub(before).unwrap_or(now))
-    }
-
-    fn each(self, other: Self, op: impl Fn(u64, u64) -> u64) -> Self {
-        Self {
-            ended: op(self.ended, other.ended),
-            failed: op(self.failed, other.failed),
-            prompt_tokens: op(self.prompt_tokens, other.prompt_tokens),
-            cached_tokens: op(self.cached_tokens, other.cached_tokens),
-            output_tokens: op(self.output_tokens, other.output_tokens),
-            first_tokens: op(self.first_tokens, other.first_tokens),
-            first_token_us: op(self.first_token_us, other.first_token_us),
-        }
     }
 }
 

@@ -5,9 +5,9 @@
 use std::sync::Arc;
 
 use millrace_checkpoint::{Checkpoint, DecodeStream};
-use millrace_core::ids::TokenId;
-use millrace_core::message::Scores;
-use millrace_core::sampling::Sampling;
+use millrace_types::ids::TokenId;
+use millrace_types::message::Scores;
+use millrace_types::sampling::Sampling;
 use serde_json::Value;
 
 use crate::chat::{AnswerCheck, Delta, Ending, Parser};

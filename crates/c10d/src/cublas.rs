@@ -37,7 +37,6 @@ pub struct Cublas {
 
 /// What each matmul of a batch multiplies. Indices out of range are clamped.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Batch {
     /// `[batch]` in i64: its matrix.
     pub matrices: Tensor,

@@ -25,7 +25,6 @@ unsafe extern "C" {
 
 /// An argument of an [`Operator`].
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub enum Argument<'a> {
     /// Of an optional type.
     Absent,

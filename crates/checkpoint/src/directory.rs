@@ -5,7 +5,7 @@ use crate::json_file::JsonFile;
 use crate::mapping::MappedFile;
 use crate::quantized::{self, Method};
 use crate::weights::{Slot, Weights};
-use crate::{CheckpointError, Extras, GenerationDefaults, HfOverrides, ModelConfig, Parts, directory_text, names, safetensors};
+use crate::{CheckpointError, GenerationDefaults, HfOverrides, ModelConfig, Parts, directory_text, names, safetensors};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path};
@@ -18,21 +18,21 @@ const SHARDS_MAX: usize = 4096;
 type Result<T> = std::result::Result<T, CheckpointError>;
 
 /// Reads all but the weights' numbers.
-pub(crate) fn open(directory: &Path, overrides: &HfOverrides) -> Result<(Parts, Extras)> {
-    let (mut config, extras, quantization) = directory_config::read(directory, crate::model_name(directory), overrides)?;
+pub(crate) fn open(directory: &Path, overrides: &HfOverrides) -> Result<Parts> {
+    let (mut config, quantization) = directory_config::read(directory, crate::model_name(directory), overrides)?;
     let mut weights = open_weights(directory, &config, quantization.as_ref())?;
     config.tie_word_embeddings = config.tie_word_embeddings && !has_own_head(&weights);
     weights.lacks_head = !config.tie_word_embeddings
         && weights.names().all(|name| name != "lm_head.weight")
         && crate::embedding::is_embedding_model(directory);
     config.tie_word_embeddings |= weights.lacks_head;
-    Ok((with_text(directory, config, weights)?, extras))
+    with_text(directory, config, weights)
 }
 
 /// Reads the config and the tokenizer only.
-pub(crate) fn open_without_weights(directory: &Path, overrides: &HfOverrides) -> Result<(Parts, Extras)> {
-    let (config, extras, _) = directory_config::read(directory, crate::model_name(directory), overrides)?;
-    Ok((with_text(directory, config, Weights::default())?, extras))
+pub(crate) fn open_without_weights(directory: &Path, overrides: &HfOverrides) -> Result<Parts> {
+    let (config, _) = directory_config::read(directory, crate::model_name(directory), overrides)?;
+    with_text(directory, config, Weights::default())
 }
 
 /// Whether this is a directory without any safetensors file. A shard index alone is metadata, which downloads often include.

@@ -1,18 +1,17 @@
 //! `config.json` and `generation_config.json` of a Hugging Face directory, in the forms of transformers 4 and 5: what all families share.
 //! What is a family's own is in `families`.
 
-use crate::directory_parts::Parts;
 use crate::json_file::JsonFile;
 use crate::overrides::{CONFIG_BYTES_MAX, HfOverrides};
 use crate::quantized::Method;
-use crate::{Architecture, CheckpointError, Extras, ModelConfig};
+use crate::{Architecture, CheckpointError, ModelConfig};
 use serde_json::Value;
 use std::path::Path;
 
 type Result<T> = std::result::Result<T, CheckpointError>;
 
 /// The configuration of the model in `directory`, checked, and how its weights are quantised.
-pub(crate) fn read(directory: &Path, name: String, overrides: &HfOverrides) -> Result<(ModelConfig, Extras, Option<Method>)> {
+pub(crate) fn read(directory: &Path, name: String, overrides: &HfOverrides) -> Result<(ModelConfig, Option<Method>)> {
     let path = directory.join("config.json");
     let Some(json) = overrides.config(directory)? else {
         let mut reason = "there is no config.json".to_owned();
@@ -26,26 +25,18 @@ pub(crate) fn read(directory: &Path, name: String, overrides: &HfOverrides) -> R
     if !architecture.family().reads_per_layer_config && text.object("per_layer_config")?.is_some_and(|layers| !layers.is_empty()) {
         return Err(CheckpointError::unsupported(&json.path, "per_layer_config", "settings of single layers"));
     }
-    let Parts { hidden_size, layers, max_positions, norm, positions, attention, mlp, experts, extras } =
-        (architecture.family().read)(&text)?;
+    let of_family = (architecture.family().read)(&text)?;
     let bos = json.tokens("bos_token_id")?.or(text.tokens("bos_token_id")?).unwrap_or_default();
     let config = ModelConfig {
         name,
         architecture,
         vocab_size: text.needed("vocab_size")?,
-        hidden_size,
-        layers,
-        norm,
-        positions,
-        attention,
-        mlp,
-        experts,
-        max_positions,
         tie_word_embeddings: is_tied(&json, &text, architecture)?,
         bos: bos.first().copied(),
         eos: eos(directory, &json, &text)?,
+        ..of_family
     };
-    Ok((config.validate(&path, &extras)?, extras, quantization))
+    Ok((config.validate(&path)?, quantization))
 }
 
 /// The family and the settings of the text model, which a multimodal checkpoint has under `text_config`.

@@ -7,24 +7,11 @@ use crate::json_file::JsonFile;
 use crate::parts::count;
 use crate::sparse::COMPRESSED_BLOCK_MAX;
 use crate::{
-    Attention, AttentionKind, CheckpointError, EXPERTS_MAX, Experts, Extras, Grouped, LAYERS_MAX, Mlp, MlpKind, Norm, NormKind,
-    POSITIONS_MAX, Positions,
+    Attention, AttentionKind, CheckpointError, EXPERTS_MAX, Experts, Grouped, LAYERS_MAX, LayerMlp, Mlp, MlpKind, ModelConfig,
+    Norm, NormKind, POSITIONS_MAX, Positions,
 };
 
 type Result<T> = std::result::Result<T, CheckpointError>;
-
-/// The part of a description that depends on the family.
-pub(crate) struct Parts {
-    pub(crate) hidden_size: usize,
-    pub(crate) layers: usize,
-    pub(crate) max_positions: usize,
-    pub(crate) norm: Norm,
-    pub(crate) positions: Positions,
-    pub(crate) attention: Attention,
-    pub(crate) mlp: Mlp,
-    pub(crate) experts: Option<Experts>,
-    pub(crate) extras: Extras,
-}
 
 /// What families with grouped-query attention differ in.
 #[derive(Clone, Copy)]
@@ -45,7 +32,7 @@ impl Heads {
     }
 
     /// A dense model with such heads and no windows.
-    pub(crate) fn parts(self, json: &JsonFile, rules: RopeRules) -> Result<Parts> {
+    pub(crate) fn config(self, json: &JsonFile, rules: RopeRules) -> Result<ModelConfig> {
         let Self { joined, norms, qkv_bias, output_bias } = self;
         let (heads, hidden_size) = (json.needed("num_attention_heads")?, json.needed("hidden_size")?);
         let head_dim = match json.count("head_dim")? {
@@ -54,36 +41,31 @@ impl Heads {
             None => return json.wrong("num_attention_heads", "does not divide hidden_size, and there is no head_dim"),
         };
         let kv_heads = json.count("num_key_value_heads")?.unwrap_or(heads);
-        let attention = Attention {
-            heads,
-            kind: AttentionKind::Grouped(Grouped { kv_heads, head_dim, joined, norms }),
-            qkv_bias,
-            output_bias,
-            scale: (head_dim as f64).powf(-0.5),
-            windows: vec![None; layers(json, "num_hidden_layers")?],
-        };
+        let kind = AttentionKind::Grouped(Grouped { kv_heads, head_dim, joined, norms });
+        let attention = Attention { qkv_bias, output_bias, ..Attention::new(heads, kind) };
         turned(json, hidden_size, attention, rules)
     }
 }
 
 /// What the families with RMS norms, turned heads and SwiGLU share.
-pub(crate) fn turned(json: &JsonFile, hidden_size: usize, attention: Attention, rules: RopeRules) -> Result<Parts> {
+pub(crate) fn turned(json: &JsonFile, hidden_size: usize, attention: Attention, rules: RopeRules) -> Result<ModelConfig> {
+    let layers = layers(json, "num_hidden_layers")?;
     if json.is_true("mlp_bias")? {
         return Err(CheckpointError::unsupported(&json.path, "mlp_bias", true));
     }
     json.only("hidden_act", &["silu"])?;
     let max_positions = json.count("max_position_embeddings")?.unwrap_or(2048); // LlamaConfig's default, the smallest
     let rotary = rules.read(json, attention.turned_dim(), max_positions)?;
-    Ok(Parts {
-        hidden_size,
-        layers: attention.windows.len(),
+    let norm = Norm::new(NormKind::Rms, json.number("rms_norm_eps")?.unwrap_or(1e-6));
+    let mlp = Mlp::new(json.needed("intermediate_size")?, MlpKind::SwiGlu);
+    Ok(ModelConfig {
         max_positions: max_positions.max(rotary.positions),
-        norm: Norm { kind: NormKind::Rms, eps: json.number("rms_norm_eps")?.unwrap_or(1e-6) },
+        norm,
         positions: Positions::Rotary(rotary.rope),
-        attention,
-        mlp: Mlp { width: json.needed("intermediate_size")?, kind: MlpKind::SwiGlu },
-        experts: None,
-        extras: Extras { rotary_dim: rotary.dim, rope_scale: rotary.scale, long_rope: rotary.long, ..Extras::default() },
+        rotary_dim: rotary.dim,
+        rope_scale: rotary.scale,
+        long_rope: rotary.long,
+        ..ModelConfig::dense(hidden_size, layers, attention, mlp)
     })
 }
 
@@ -198,10 +180,16 @@ pub(crate) fn positive_count(json: &JsonFile, field: &str, default: usize) -> Re
     Ok(found)
 }
 
-/// The layers without experts, by Qwen's `mlp_only_layers` and `decoder_sparse_step`.
-pub(crate) fn dense_layers(json: &JsonFile, layers: usize) -> Result<Vec<usize>> {
-    let (step, listed) = (positive_count(json, "decoder_sparse_step", 1)?, numbers(json, "mlp_only_layers")?.unwrap_or_default());
-    Ok((0..layers).filter(|layer| listed.contains(layer) || !(layer + 1).is_multiple_of(step)).collect())
+/// Takes the experts out of the layers that Qwen's `mlp_only_layers` and `decoder_sparse_step` leave dense.
+pub(crate) fn apply_dense_layers(json: &JsonFile, config: &mut ModelConfig) -> Result<()> {
+    let step = positive_count(json, "decoder_sparse_step", 1)?;
+    let listed = numbers(json, "mlp_only_layers")?.unwrap_or_default();
+    for (index, layer) in config.layers.iter_mut().enumerate() {
+        if listed.contains(&index) || !(index + 1).is_multiple_of(step) {
+            layer.mlp = LayerMlp::Dense;
+        }
+    }
+    Ok(())
 }
 
 /// Options that change a model's output, each with the value that turns it off. `null` does too.

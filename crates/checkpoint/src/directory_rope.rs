@@ -4,7 +4,8 @@ use serde_json::Value;
 
 use crate::json_file::JsonFile;
 use crate::parts::count;
-use crate::{CheckpointError, HEAD_DIM_MAX, Llama3Scaling, LongRope, POSITIONS_MAX, ROPE_THETA_MAX, Rope, Scaling, Yarn};
+use crate::rope::ROPE_THETA_MAX;
+use crate::{CheckpointError, HEAD_DIM_MAX, Llama3Scaling, LongRope, POSITIONS_MAX, Rope, Scaling, Yarn};
 
 type Result<T> = std::result::Result<T, CheckpointError>;
 
@@ -31,7 +32,7 @@ pub(crate) struct RopeRules {
 /// The settings, read.
 pub(crate) struct Rotary {
     pub(crate) rope: Rope,
-    /// As the fields of [`crate::Extras`].
+    /// As the fields of [`crate::ModelConfig`].
     pub(crate) dim: Option<usize>,
     pub(crate) scale: Option<f64>,
     pub(crate) long: Option<LongRope>,

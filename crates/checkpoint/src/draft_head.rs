@@ -11,12 +11,11 @@ pub(crate) use self::eagle3::PICKLED_WEIGHTS;
 use crate::quantized::Method;
 use crate::spec::HeadSpec;
 use crate::weights::{Slot, Weights};
-use crate::{Checkpoint, CheckpointError, Extras, GenerationDefaults, HfOverrides, ModelConfig, Parts, directory};
+use crate::{Checkpoint, CheckpointError, GenerationDefaults, HfOverrides, ModelConfig, Parts, directory};
 
 type Result<T> = std::result::Result<T, CheckpointError>;
 
 /// A head whose tensors are all there, with their shapes.
-#[non_exhaustive]
 pub struct DraftHead {
     /// Its tensors.
     pub checkpoint: Checkpoint,
@@ -54,15 +53,15 @@ impl Stored {
 }
 
 impl DraftHead {
-    /// A head from another directory than the model's is told from others by its weights and settings.
-    fn new(path: &Path, (config, extras): (ModelConfig, Extras), weights: Weights, spec: HeadSpec, is_own: bool) -> Result<Self> {
+    /// A head from another directory than the model's is told from others by its weights and by `config_digest`. The model's own has none.
+    fn new(path: &Path, config: ModelConfig, weights: Weights, spec: HeadSpec, config_digest: Option<[u8; 32]>) -> Result<Self> {
         weights.check(path, spec.weights())?;
         let (text, generation) = (Err("it is a draft head".into()), GenerationDefaults::default());
         let parts = Parts { config, text, generation, weights, tokenizer_digest: [0; 32] };
-        let checkpoint = Checkpoint::from_parts(path, parts, extras, &HfOverrides::default());
+        let checkpoint = Checkpoint::from_parts(path, parts, &HfOverrides::default());
         let mut hasher = blake3::Hasher::new_derive_key("millrace 2026 draft head v1");
-        if !is_own {
-            hasher.update(&checkpoint.weights_digest()).update(&checkpoint.config_digest());
+        if let Some(config_digest) = config_digest {
+            hasher.update(&checkpoint.weights_digest()).update(&config_digest);
             spec.taps.iter().for_each(|tap| _ = hasher.update(&(*tap as u64).to_le_bytes()));
         }
         let id = *hasher.finalize().as_bytes().first_chunk().expect("a digest has 32 bytes");

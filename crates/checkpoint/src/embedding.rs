@@ -35,7 +35,6 @@ type Result<T> = std::result::Result<T, CheckpointError>;
 
 /// What follows a model's final norm in an embedding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct EmbeddingConfig {
     /// How the tokens' states are combined.
     pub pooling: Pooling,
@@ -89,7 +88,6 @@ impl Checkpoint {
     }
 
     /// Whether its files say that it is an embedding model. Any other model can give embeddings too.
-    #[doc(hidden)]
     pub fn declares_embeddings(&self) -> bool {
         let Some(file) = self.weights.files.first().filter(|file| file.path() == self.path()) else {
             return is_embedding_model(self.path());

@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 
 /// Why a model was refused.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum CheckpointError {
     /// The operating system would not give the file.
     #[error("{}: {reason}", file.display())]
@@ -131,9 +130,8 @@ impl CheckpointError {
 
 /// Why a text or a list of messages could not be turned into tokens.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum TextError {
-    /// Longer than [`crate::TEXT_BYTES_MAX`].
+    /// Longer than the tokenizer takes.
     #[error("the text has {bytes} bytes, the limit is {max}")]
     TooLong {
         /// Length of the text.
@@ -143,7 +141,7 @@ pub enum TextError {
     },
     /// The process lacks the memory to tokenize it.
     #[error(transparent)]
-    Memory(#[from] millrace_memory::Shortage),
+    Memory(#[from] millrace_host::Shortage),
     /// The messages are not what the OpenAI API describes.
     #[error("{field}: {reason}")]
     Messages {

@@ -1,6 +1,6 @@
 //! The model families: one file for each, and the table from which every list of them follows.
 //!
-//! A family says how its files spell the parts in `parts` and `extras`. No other code asks which family a model is of.
+//! A family says how its files spell the parts in `parts` and `layers`. No other code asks which family a model is of.
 
 mod deepseek_v2;
 mod deepseek_v3;
@@ -49,13 +49,13 @@ use std::fmt;
 
 use serde_json::{Value, json};
 
-use crate::directory_parts::{Heads, Parts};
+use crate::directory_parts::Heads;
 use crate::directory_rope::RopeRules;
 use crate::gguf_model::Keys;
 use crate::json_file::JsonFile;
 use crate::names::Renames;
 use crate::weights::Slot;
-use crate::{Attention, CheckpointError, Experts, Extras, MlpKind, ModelConfig, NormKind};
+use crate::{Attention, CheckpointError, Experts, MlpKind, ModelConfig, NormKind};
 
 type Result<T> = std::result::Result<T, CheckpointError>;
 
@@ -64,7 +64,6 @@ macro_rules! families {
     ($($(#[$only:meta])? $variant:ident => $module:ident: $models:literal,)*) => {
         /// The family that a model's files name. For readers and for display: what the layers are is in the other fields.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-        #[non_exhaustive]
         #[allow(missing_docs, reason = "the names say it")]
         pub enum Architecture {
             $($(#[$only])? $variant,)*
@@ -86,7 +85,6 @@ macro_rules! families {
     };
 }
 
-// Append new rows, so that released variants keep their numbers.
 families! {
     Llama => llama: "Llama 2 and 3, SmolLM and SmolLM2",
     Mistral => mistral: "Mistral, Ministral, Mistral Small 3",
@@ -160,8 +158,8 @@ pub(crate) struct Family {
     pub(crate) tied_by_default: bool,
     /// A field that wins over `tie_word_embeddings`.
     pub(crate) tied_field: Option<&'static str>,
-    /// Reads `config.json`, and refuses options that are not implemented.
-    pub(crate) read: fn(&JsonFile) -> Result<Parts>,
+    /// Reads `config.json`, and refuses options that are not implemented. The caller adds the name, the vocabulary and its tokens.
+    pub(crate) read: fn(&JsonFile) -> Result<ModelConfig>,
     /// `read` handles `per_layer_config`, which is otherwise refused.
     pub(crate) reads_per_layer_config: bool,
     /// The canonical name and order of a safetensors tensor, where they are not Llama's.
@@ -183,7 +181,7 @@ impl Family {
         needs_complete_config: false,
         tied_by_default: false,
         tied_field: None,
-        read: |json| Heads::PLAIN.parts(json, RopeRules::LLAMA),
+        read: |json| Heads::PLAIN.config(json, RopeRules::LLAMA),
         reads_per_layer_config: false,
         canonical: |name, slot| (name, slot),
         stacked: Stacked::AsLinear,
@@ -233,14 +231,14 @@ pub(crate) struct GgufFamily {
     pub(crate) paired_rope: bool,
     /// Whether YaRN rounds its range to whole frequencies, unless the file says.
     pub(crate) truncates_yarn: bool,
-    /// Reads attention that is not grouped, for so many layers.
-    pub(crate) attention: Option<fn(&Keys<'_>, usize) -> Result<Attention>>,
+    /// Reads attention that is not grouped, which has no windows.
+    pub(crate) attention: Option<fn(&Keys<'_>) -> Result<Attention>>,
     /// Reads the experts; `None` for a dense family.
     pub(crate) experts: Option<fn(&Keys<'_>) -> Result<Experts>>,
     /// A file of this family need not have experts.
     pub(crate) may_be_dense: bool,
     /// Adds the family's other parts to what has been read.
-    pub(crate) complete: fn(&Keys<'_>, &mut ModelConfig) -> Result<Extras>,
+    pub(crate) complete: fn(&Keys<'_>, &mut ModelConfig) -> Result<()>,
     /// Tensors that mean something else than in Llama, with their endings. Those of a layer are named without it.
     pub(crate) renames: &'static Renames,
     /// Takes apart a tensor that the converter lays out otherwise than the spec.
@@ -251,7 +249,7 @@ pub(crate) struct GgufFamily {
 }
 
 /// From a canonical name and its place to the parts of that tensor; `None` leaves it whole.
-pub(crate) type Split = fn(&ModelConfig, &Extras, &str, &Slot) -> Option<Vec<(String, Slot)>>;
+pub(crate) type Split = fn(&ModelConfig, &str, &Slot) -> Option<Vec<(String, Slot)>>;
 
 impl GgufFamily {
     /// What a family takes for the fields that it does not set.
@@ -268,9 +266,9 @@ impl GgufFamily {
         attention: None,
         experts: None,
         may_be_dense: false,
-        complete: |_, _| Ok(Extras::default()),
+        complete: |_, _| Ok(()),
         renames: &[],
-        split: |_, _, _, _| None,
+        split: |_, _, _| None,
         ends: &["<|im_end|>", "<|eot_id|>", "<|eom_id|>", "<|end|>", "<end_of_turn>", "<|endoftext|>", "<|end_of_text|>"],
     };
 }
@@ -346,11 +344,5 @@ mod tests {
             return std::fs::write(path, wanted).unwrap();
         }
         assert!(docs == wanted, "docs/models.md is out of date; run this test with UPDATE_DOCS=1");
-    }
-
-    #[test]
-    fn the_first_families_keep_their_places() {
-        assert_eq!(Architecture::ALL, Architecture::SUPPORTED[..7]);
-        assert_eq!(Architecture::Qwen35Moe as usize, 14);
     }
 }

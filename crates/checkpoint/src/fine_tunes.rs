@@ -12,7 +12,6 @@ const WRAPPERS: [&str; 3] = ["_orig_mod", "_fsdp_wrapped_module", "_checkpoint_w
 
 impl Checkpoint {
     /// A warning if an adapter that has been opened was saved with another chat template or end token than this model has.
-    #[doc(hidden)]
     pub fn unapplied_text_of(&self, adapter: &Adapter) -> Option<String> {
         let text = self.text.as_ref()?;
         let directory = match ModelId::of_missing_path(Path::new(&adapter.source)) {

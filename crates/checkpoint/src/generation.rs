@@ -29,7 +29,6 @@ const UNSUPPORTED: [(&str, f64); 11] = [
 
 /// What a request gets for the sampling fields that it leaves out. `None` where the model has no valid value.
 #[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct GenerationDefaults {
     /// At least 0.
     pub temperature: Option<f64>,
@@ -60,7 +59,6 @@ impl GenerationDefaults {
     }
 
     /// The fields that have a value, as in `generation_config.json`.
-    #[doc(hidden)]
     #[must_use]
     pub fn to_json(&self) -> String {
         let mut fields = json!({

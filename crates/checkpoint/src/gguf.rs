@@ -3,21 +3,21 @@
 //! Decides what is well formed, not what it means: `gguf_model` and `gguf_text` do that. Values are kept as places in the file, so a
 //! hostile count costs no memory. Format: <https://github.com/ggml-org/ggml/blob/master/docs/gguf.md>.
 
-use crate::codebook::{Codebook, LowBit};
-use crate::{CheckpointError, TensorType};
+use crate::CheckpointError;
+use millrace_ggml::GgmlType;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 /// Most metadata keys.
-pub const GGUF_KEYS_MAX: u64 = 1 << 16;
+const GGUF_KEYS_MAX: u64 = 1 << 16;
 /// Most tensors.
-pub const GGUF_TENSORS_MAX: u64 = 1 << 16;
+const GGUF_TENSORS_MAX: u64 = 1 << 16;
 /// Longest key or tensor name, in bytes.
-pub const GGUF_NAME_BYTES_MAX: u64 = 1 << 12;
+const GGUF_NAME_BYTES_MAX: u64 = 1 << 12;
 /// Coarsest alignment of tensor data, in bytes.
-pub const GGUF_ALIGNMENT_MAX: u64 = 1 << 20;
+const GGUF_ALIGNMENT_MAX: u64 = 1 << 20;
 /// Most files that one model is cut into.
 const FILES_MAX: usize = 4096;
 /// Most sides of a tensor.
@@ -43,42 +43,11 @@ pub(crate) enum Value {
 pub(crate) struct Info {
     pub(crate) name: String,
     pub(crate) shape: Vec<usize>,
-    pub(crate) dtype: Stored,
+    pub(crate) dtype: GgmlType,
     /// Which of the model's files has it, counted from 0.
     pub(crate) file: usize,
     /// Its bytes in that file.
     pub(crate) range: Range<usize>,
-}
-
-/// A tensor type that is read.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Stored {
-    Plain(TensorType),
-    Codebook(Codebook),
-}
-
-impl Stored {
-    /// As [`TensorType::bytes_for`].
-    fn bytes_for(self, shape: &[usize]) -> Option<usize> {
-        match self {
-            Self::Plain(dtype) => dtype.bytes_for(shape),
-            Self::Codebook(codebook) => {
-                let (weights, bytes) = codebook.block();
-                let count = TensorType::F32.bytes_for(shape)? / size_of::<f32>();
-                shape.last()?.is_multiple_of(weights).then_some(count / weights * bytes)
-            }
-        }
-    }
-}
-
-impl std::fmt::Debug for Stored {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Plain(dtype) => dtype.fmt(f),
-            Self::Codebook(Codebook::LowBit(kind)) => kind.fmt(f),
-            Self::Codebook(codebook) => codebook.fmt(f),
-        }
-    }
 }
 
 /// A parsed file.
@@ -457,7 +426,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Name, sides outermost first, type and offset of one tensor.
-    fn tensor(&mut self, index: usize) -> Result<(String, Vec<usize>, Stored, u64)> {
+    fn tensor(&mut self, index: usize) -> Result<(String, Vec<usize>, GgmlType, u64)> {
         let name = self.name(&format!("tensor {index}"))?;
         let field = format!("tensor {name}");
         let sides = self.u32(&field)?;
@@ -471,41 +440,11 @@ impl<'a> Reader<'a> {
         }
         shape.reverse(); // ggml writes the contiguous side first
         let kind = self.u32(&field)?;
-        let Some(dtype) = tensor_type(kind) else {
+        let Some(dtype) = GgmlType::from_id(kind) else {
             return Err(CheckpointError::TensorType { file: self.file.into(), tensor: name, found: type_name(kind) });
         };
         Ok((name, shape, dtype, self.u64(&field)?))
     }
-}
-
-fn tensor_type(kind: u32) -> Option<Stored> {
-    let low_bit = |kind| Stored::Codebook(Codebook::LowBit(kind));
-    Some(match kind {
-        0 => Stored::Plain(TensorType::F32),
-        1 => Stored::Plain(TensorType::F16),
-        2 => Stored::Plain(TensorType::Q4_0),
-        3 => Stored::Plain(TensorType::Q4_1),
-        6 => Stored::Plain(TensorType::Q5_0),
-        7 => Stored::Plain(TensorType::Q5_1),
-        8 => Stored::Plain(TensorType::Q8_0),
-        10 => low_bit(LowBit::Q2_K),
-        11 => low_bit(LowBit::Q3_K),
-        12 => Stored::Plain(TensorType::Q4_K),
-        13 => Stored::Plain(TensorType::Q5_K),
-        14 => Stored::Plain(TensorType::Q6_K),
-        16 => low_bit(LowBit::IQ2_XXS),
-        17 => low_bit(LowBit::IQ2_XS),
-        18 => low_bit(LowBit::IQ3_XXS),
-        19 => low_bit(LowBit::IQ1_S),
-        20 => Stored::Codebook(Codebook::IQ4_NL),
-        21 => low_bit(LowBit::IQ3_S),
-        22 => low_bit(LowBit::IQ2_S),
-        23 => Stored::Codebook(Codebook::IQ4_XS),
-        29 => low_bit(LowBit::IQ1_M),
-        30 => Stored::Plain(TensorType::BF16),
-        39 => Stored::Codebook(Codebook::MXFP4),
-        _ => return None,
-    })
 }
 
 /// What users call the ggml types that are not read.

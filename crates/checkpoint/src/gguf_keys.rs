@@ -3,7 +3,7 @@
 
 use crate::gguf::Gguf;
 use crate::gguf_model::Keys;
-use crate::{Activation, CheckpointError, Extras, ModelConfig, Positions, Rope, Scaling};
+use crate::{Activation, CheckpointError, ModelConfig, Positions, Rope, Scaling};
 
 /// Beginnings of the architecture's keys whose value does not matter.
 const HARMLESS: [&str; 18] = [
@@ -59,33 +59,33 @@ const HARMLESS_IN_TOKENIZER: [&str; 11] = [
     "ggml.suppress_tokens",
 ];
 
-/// Refuses a key of the architecture that asks for more than `config` and `extras` say.
-pub(crate) fn check_model(keys: &Keys<'_>, config: &ModelConfig, extras: &Extras) -> Result<(), CheckpointError> {
+/// Refuses a key of the architecture that asks for more than `config` says.
+pub(crate) fn check_model(keys: &Keys<'_>, config: &ModelConfig) -> Result<(), CheckpointError> {
     let prefix = keys.name("");
-    match keys.gguf.unread(&prefix).into_iter().find(|key| !changes_nothing(keys, key, config, extras)) {
+    match keys.gguf.unread(&prefix).into_iter().find(|key| !changes_nothing(keys, key, config)) {
         Some(key) => Err(keys.unsupported(key, keys.gguf.shown(&keys.name(key)))),
         None => Ok(()),
     }
 }
 
-fn changes_nothing(keys: &Keys<'_>, key: &str, config: &ModelConfig, extras: &Extras) -> bool {
+fn changes_nothing(keys: &Keys<'_>, key: &str, config: &ModelConfig) -> bool {
     let (gguf, name) = (keys.gguf, &keys.name(key));
     let is = |wanted: f64| gguf.number(name).is_some_and(|found| (found - wanted).abs() <= 1e-6 * wanted.abs());
-    let has_windows = config.attention.windows.iter().any(Option::is_some);
+    let has_windows = config.has_windows();
     let has_yarn =
-        matches!(config.positions, Positions::Rotary(Rope { scaling: Scaling::Yarn(_), .. })) || extras.rope_scale.is_some();
+        matches!(config.positions, Positions::Rotary(Rope { scaling: Scaling::Yarn(_), .. })) || config.rope_scale.is_some();
     match (key, &config.positions) {
         ("attention.causal", _) => is(1.0),
         _ if HARMLESS.iter().any(|harmless| key.starts_with(harmless)) => true,
         _ if key.starts_with("expert") && config.experts.is_none() => true,
         _ if key.starts_with("rope.scaling.yarn_") && !has_yarn => true,
-        _ if key.starts_with("ssm.") && extras.delta_net.is_none() => true,
+        _ if key.starts_with("ssm.") && config.delta_net().is_none() => true,
         _ if key.ends_with("_swa") && !has_windows => true,
         (_, Positions::Learned) if key.starts_with("rope.") => true,
         // Every family that does not read it normalizes.
         ("expert_weights_norm", _) => is(1.0),
         _ if gguf.is_off(name) => true,
-        ("embedding_scale", _) => is(extras.embedding_scale.unwrap_or(1.0)),
+        ("embedding_scale", _) => is(config.embedding_scale.unwrap_or(1.0)),
         _ if FACTORS.contains(&key) => is(1.0),
         ("attention.scale", _) => is(config.attention.scale),
         ("embedding_length_out", _) => is(config.hidden_size as f64),
@@ -93,9 +93,9 @@ fn changes_nothing(keys: &Keys<'_>, key: &str, config: &ModelConfig, extras: &Ex
             is(config.attention.turned_dim() as f64)
         }
         ("rope.freq_base_swa" | "rope.global.freq_base", Positions::Rotary(rope)) => is(rope.theta),
-        ("rope.local.freq_base", _) => extras.window_rope.as_ref().is_some_and(|rope| is(rope.theta)),
+        ("rope.local.freq_base", _) => config.window_rope.as_ref().is_some_and(|rope| is(rope.theta)),
         ("hidden_activation", _) => matches!(
-            (gguf.text(name).ok().flatten(), &extras.activation),
+            (gguf.text(name).ok().flatten(), &config.mlp.activation),
             (Some("silu" | "swish" | "swiglu"), Activation::Silu) | (Some("gelu_pytorch_tanh" | "geglu"), Activation::Gelu)
         ),
         _ => false,

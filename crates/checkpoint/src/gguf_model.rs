@@ -4,12 +4,13 @@
 
 use crate::directory_parts::Heads;
 use crate::families::{GgufFamily, InGguf, RopeExtent};
-use crate::gguf::{Gguf, Stored};
+use crate::gguf::Gguf;
 use crate::weights::{Order, Slot, Weights};
 use crate::{
-    Architecture, Attention, AttentionKind, CheckpointError, Extras, Grouped, LAYERS_MAX, Mlp, ModelConfig, ModelSpec, Norm,
-    NormKind, Positions, Rope, Scaling, TensorType, TensorView, Yarn, gguf_keys, gguf_parts, gguf_text, names,
+    Architecture, Attention, AttentionKind, CheckpointError, Grouped, LAYERS_MAX, Mlp, ModelConfig, ModelSpec, Norm, NormKind,
+    Positions, Rope, Scaling, TensorView, Yarn, gguf_keys, gguf_parts, gguf_text, names,
 };
+use millrace_ggml::GgmlType;
 use std::collections::BTreeSet;
 use std::path::Path;
 
@@ -19,7 +20,7 @@ pub(crate) const TOKEN_CONTROL: i64 = 3;
 const STILL_DIVISOR_MIN: f32 = 1e29;
 
 /// Reads the configuration. `files` are the bytes of the model's, whole.
-pub(crate) fn config(gguf: &Gguf<'_>, files: &[&[u8]], name: String) -> Result<(ModelConfig, Extras), CheckpointError> {
+pub(crate) fn config(gguf: &Gguf<'_>, files: &[&[u8]], name: String) -> Result<ModelConfig, CheckpointError> {
     let file = gguf.file;
     let prefix = gguf.text("general.architecture")?.ok_or_else(|| missing(file, "general.architecture"))?;
     let keys = Keys { gguf, files, prefix };
@@ -36,30 +37,34 @@ pub(crate) fn config(gguf: &Gguf<'_>, files: &[&[u8]], name: String) -> Result<(
     let stretched = rope.as_ref().map_or(0, Rope::stretched_positions);
     let width = keys.by_layer("feed_forward_length", layers)?.map(|widths| widths[0]);
     let width = width.filter(|&width| width > 0).or(keys.count("expert_feed_forward_length")?);
-    let attention = match family.attention {
-        Some(read) => read(&keys, layers)?,
-        None => keys.attention(family.heads, hidden_size, layers)?,
+    let (attention, window) = match family.attention {
+        Some(read) => (read(&keys)?, None),
+        None => {
+            let attention = keys.attention(family.heads, hidden_size, layers)?;
+            (attention, keys.count("attention.sliding_window")?.filter(|&window| window > 0))
+        }
     };
+    let norm = keys.norm(family.norm)?;
+    let mlp = Mlp::new(width.map_or_else(|| keys.needed("feed_forward_length"), Ok)?, family.mlp);
+
     let mut config = ModelConfig {
         name,
         architecture,
         vocab_size,
-        hidden_size,
-        layers,
-        norm: keys.norm(family.norm)?,
+        norm,
         positions: rope.map_or(Positions::Learned, Positions::Rotary),
-        attention,
-        mlp: Mlp { width: width.map_or_else(|| keys.needed("feed_forward_length"), Ok)?, kind: family.mlp },
-        experts: None,
         max_positions: keys.needed("context_length")?.max(stretched),
         tie_word_embeddings: gguf.tensor("output.weight").is_none(),
         bos: gguf.token("tokenizer.ggml.bos_token_id")?,
         eos: eos(gguf, family.ends)?,
+        ..ModelConfig::dense(hidden_size, layers, attention, mlp)
     };
-    let extras = gguf_parts::complete(&keys, family, &mut config)?;
-    let config = config.validate(file, &extras)?;
-    gguf_keys::check_model(&keys, &config, &extras)?;
-    Ok((config, extras))
+    config.set_windows(vec![window; layers]);
+    gguf_parts::complete(&keys, family, &mut config)?;
+
+    let config = config.validate(file)?;
+    gguf_keys::check_model(&keys, &config)?;
+    Ok(config)
 }
 
 fn missing(file: &Path, key: &str) -> CheckpointError {
@@ -141,7 +146,7 @@ impl Keys<'_> {
             NormKind::Rms => "attention.layer_norm_rms_epsilon",
         };
         let eps = self.gguf.float(&self.name(key))?.ok_or_else(|| missing(self.gguf.file, &self.name(key)))?;
-        Ok(Norm { kind, eps })
+        Ok(Norm::new(kind, eps))
     }
 
     fn attention(&self, kind: Heads, hidden_size: usize, layers: usize) -> Result<Attention, CheckpointError> {
@@ -163,14 +168,8 @@ impl Keys<'_> {
             None => heads,
         };
         let Heads { joined, norms, qkv_bias, output_bias } = kind;
-        Ok(Attention {
-            heads,
-            kind: AttentionKind::Grouped(Grouped { kv_heads, head_dim, joined, norms }),
-            qkv_bias,
-            output_bias,
-            scale: (head_dim as f64).powf(-0.5),
-            windows: vec![self.count("attention.sliding_window")?.filter(|&window| window > 0); layers],
-        })
+        let kind = AttentionKind::Grouped(Grouped { kv_heads, head_dim, joined, norms });
+        Ok(Attention { qkv_bias, output_bias, ..Attention::new(heads, kind) })
     }
 
     /// As llama.cpp has it: scaling is `linear` where the file does not say, and a factor of 0 or 1 is none.
@@ -215,11 +214,11 @@ impl Keys<'_> {
     /// What the rotary frequencies are divided by, if the file has that tensor.
     pub(crate) fn rope_factors(&self, tensor: &str) -> Result<Option<Vec<f32>>, CheckpointError> {
         let Some(info) = self.gguf.tensor(tensor) else { return Ok(None) };
-        if info.dtype != Stored::Plain(TensorType::F32) || info.shape.len() != 1 || info.shape[0] > crate::HEAD_DIM_MAX {
+        if info.dtype != GgmlType::F32 || info.shape.len() != 1 || info.shape[0] > crate::HEAD_DIM_MAX {
             return Err(CheckpointError::malformed(self.gguf.file, format!("tensor {tensor}"), "is not a short row of F32"));
         }
         let raw = self.files[info.file][info.range.clone()].to_vec().into();
-        let factors = TensorView { dtype: TensorType::F32, shape: info.shape.clone(), bytes: raw }.to_f32();
+        let factors = TensorView { dtype: GgmlType::F32, shape: info.shape.clone(), bytes: raw }.to_f32();
         Ok(Some(factors.into_iter().map(|factor| if factor >= STILL_DIVISOR_MIN { f32::INFINITY } else { factor }).collect()))
     }
 }
@@ -242,21 +241,17 @@ fn eos(gguf: &Gguf<'_>, ends: &[&str]) -> Result<Vec<u32>, CheckpointError> {
 
 /// Fills the table of weights, whose files are the model's in their order. A bias or a scale that the description does not have
 /// means that the model is something else.
-pub(crate) fn fill(gguf: &Gguf<'_>, config: &ModelConfig, extras: &Extras, weights: &mut Weights) -> Result<(), CheckpointError> {
+pub(crate) fn fill(gguf: &Gguf<'_>, config: &ModelConfig, weights: &mut Weights) -> Result<(), CheckpointError> {
     let InGguf::Read(family) = &config.architecture.family().gguf else { unreachable!("`config` was read from this file") };
-    let spec = ModelSpec::new(config, extras);
+    let spec = ModelSpec::new(config);
     let described: BTreeSet<&String> = spec.weights().into_iter().map(|weight| &weight.name).collect();
     for info in &gguf.tensors {
         let (file, range, shape) = (info.file, info.range.clone(), info.shape.clone());
-        let (dtype, codebook) = match info.dtype {
-            Stored::Plain(dtype) => (dtype, None),
-            Stored::Codebook(codebook) => (TensorType::F32, Some(codebook)),
-        };
-        let slot = Slot { file, range, dtype: Ok(dtype), shape, order: Order::Canonical, quantized: None, codebook };
+        let slot = Slot { file, range, dtype: Ok(info.dtype), shape, order: Order::Canonical, quantized: None };
         let layer = info.name.strip_prefix("blk.").and_then(|rest| rest.split('.').next()?.parse::<usize>().ok());
-        let unused_layer = layer.is_some_and(|layer| layer >= config.layers);
+        let unused_layer = layer.is_some_and(|layer| layer >= config.layers.len());
         let kind = info.name.rsplit('.').next().filter(|kind| matches!(*kind, "bias" | "scale") && !unused_layer);
-        for (name, slot) in names::in_gguf(config, extras, family, &info.name, slot) {
+        for (name, slot) in names::in_gguf(config, family, &info.name, slot) {
             if let Some(kind) = kind.filter(|_| !described.contains(&name)) {
                 return Err(CheckpointError::unsupported(gguf.file, format!("tensor {}", info.name), format!("a {kind}")));
             }

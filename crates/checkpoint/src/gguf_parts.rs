@@ -1,4 +1,4 @@
-//! The pieces from which a family in `families` reads its experts and [`Extras`] in a GGUF file. Defaults are llama.cpp's
+//! The pieces from which a family in `families` reads its experts and other parts in a GGUF file. Defaults are llama.cpp's
 //! (`src/models/*.cpp`).
 
 use std::collections::BTreeSet;
@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use crate::families::{GgufFamily, RopeExtent};
 use crate::gguf_model::Keys;
 use crate::parts::count;
-use crate::{CheckpointError, Experts, Extras, Groups, HEAD_DIM_MAX, ModelConfig, Positions, Rope, Scaling, Yarn};
+use crate::{CheckpointError, Experts, Groups, HEAD_DIM_MAX, LayerMlp, ModelConfig, Positions, Rope, Scaling, Yarn};
 
 type Result<T> = std::result::Result<T, CheckpointError>;
 
@@ -15,33 +15,37 @@ pub(crate) const SOFTMAX: usize = 1;
 pub(crate) const SIGMOID: usize = 2;
 
 /// Adds the family's own parts to a description that was read as Llama's.
-pub(crate) fn complete(keys: &Keys<'_>, family: &GgufFamily, config: &mut ModelConfig) -> Result<Extras> {
+pub(crate) fn complete(keys: &Keys<'_>, family: &GgufFamily, config: &mut ModelConfig) -> Result<()> {
     let is_dense = family.may_be_dense && keys.count("expert_count")?.unwrap_or(0) == 0;
     match family.experts.filter(|_| !is_dense) {
-        Some(read) => config.experts = Some(read(keys)?),
+        Some(read) => config.add_experts(read(keys)?),
         None => keys.only("expert_count", 0)?,
     }
-    let mut extras = (family.complete)(keys, config)?;
-    extras.rotary_dim = rotary_dim(keys, config, family.rope == RopeExtent::Partial)?;
+    (family.complete)(keys, config)?;
+
+    config.rotary_dim = rotary_dim(keys, config, family.rope == RopeExtent::Partial)?;
     if !keys.flag("rope.scaling.yarn_truncate")?.unwrap_or(family.truncates_yarn) {
-        untruncate_yarn(keys, config, &mut extras)?;
+        untruncate_yarn(keys, config)?;
     }
-    if let Some(experts) = config.experts.as_ref().filter(|_| !extras.expert_branch) {
-        extras.dense_layers = layers_with(keys, "ffn_down.weight", config.layers);
-        extras.dense_layers.retain(|&layer| layer >= experts.first_layer);
+
+    // A layer with a dense MLP has no experts, unless they are a branch beside it.
+    if config.experts.as_ref().is_some_and(|experts| !experts.is_branch) {
+        for index in layers_with(keys, "ffn_down.weight", config.layers.len()) {
+            config.layers[index].mlp = LayerMlp::Dense;
+        }
     }
-    Ok(extras)
+    Ok(())
 }
 
 /// Gives YaRN the form that a directory with `truncate: false` gets.
-fn untruncate_yarn(keys: &Keys<'_>, config: &mut ModelConfig, extras: &mut Extras) -> Result<()> {
-    let dim = extras.rotated(config);
+fn untruncate_yarn(keys: &Keys<'_>, config: &mut ModelConfig) -> Result<()> {
+    let dim = config.rotated();
     let Positions::Rotary(rope) = &mut config.positions else { return Ok(()) };
     let Scaling::Yarn(yarn) = rope.scaling else { return Ok(()) };
     count(keys.gguf.file, "head_dim", dim, HEAD_DIM_MAX)?;
     rope.validate(keys.gguf.file, dim)?;
     rope.scaling = Scaling::Factors(yarn.untruncated_divisors(dim, rope.theta));
-    extras.rope_scale = Some(yarn.turn_scale);
+    config.rope_scale = Some(yarn.turn_scale);
     Ok(())
 }
 
@@ -67,13 +71,13 @@ pub(crate) fn apply_mscale(keys: &Keys<'_>, config: &mut ModelConfig, unit: f64,
 pub(crate) fn apply_window_pattern(keys: &Keys<'_>, config: &mut ModelConfig, default_period: usize) -> Result<()> {
     let key = "attention.sliding_window_pattern";
     let slides: Vec<bool> = if keys.gguf.is_array(&keys.name(key)) {
-        keys.by_layer(key, config.layers)?.into_iter().flatten().map(|flag| flag != 0).collect()
+        keys.by_layer(key, config.layers.len())?.into_iter().flatten().map(|flag| flag != 0).collect()
     } else {
         let period = keys.count(key)?.unwrap_or(default_period);
-        (1..=config.layers).map(|number| !number.is_multiple_of(period)).collect()
+        (1..=config.layers.len()).map(|number| !number.is_multiple_of(period)).collect()
     };
-    for (window, slides) in config.attention.windows.iter_mut().zip(slides) {
-        *window = window.filter(|_| slides);
+    for (layer, slides) in config.layers.iter_mut().zip(slides) {
+        layer.window = layer.window.filter(|_| slides);
     }
     Ok(())
 }

@@ -44,7 +44,6 @@ const NAMED_TOKENS_MAX: usize = 8;
 
 /// What a GGUF file's keys say about filling in the middle.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct InfillKeys {
     /// The markers of the prefix, the suffix and the middle.
     pub markers: Option<[u32; 3]>,

@@ -342,12 +342,18 @@ mod tests {
                 }
             };
 
-            // Qwen's own tokenizer composes accents (NFC), and llama.cpp's does not.
-            let is_composed = |sample: &str| path.ends_with("ggml-vocab-qwen35.gguf") && sample.contains(['\u{300}', '\u{301}']);
-            for (sample, line) in texts.split("\n__ggml_vocab_test__\n").zip(tokens.lines()).filter(|(text, _)| !is_composed(text))
-            {
-                let want: Vec<u32> = line.split_whitespace().map(|id| id.parse().unwrap()).collect();
+            for (sample, line) in texts.split("\n__ggml_vocab_test__\n").zip(tokens.lines()) {
+                let mut want: Vec<u32> = line.split_whitespace().map(|id| id.parse().unwrap()).collect();
                 let got = text.encode_bare(sample).unwrap();
+
+                // Qwen's own tokenizer composes accents (NFC), and llama.cpp's does not. So the tokens must spell the composed text.
+                let composed = sample.replace("e\u{301}", "\u{e9}").replace("a\u{300}", "\u{e0}");
+                if path.ends_with("ggml-vocab-qwen35.gguf") && composed != sample {
+                    assert_eq!(text.decode(&want, false).unwrap(), sample);
+                    assert_eq!(text.decode(&got, false).unwrap(), composed);
+                    want = text.encode_bare(&composed).unwrap();
+                }
+
                 if got != want {
                     println!("{}: {sample:?} gives {got:?}, expected {want:?}", path.display());
                     wrong += 1;

@@ -11,7 +11,7 @@ use crate::TextCodec;
 use llguidance::ParserFactory;
 use llguidance::api::TopLevelGrammar;
 use llguidance::toktrie::{TokEnv, TokRxInfo, TokTrie, TokenizerEnv};
-use millrace_memory::{SHORTAGE_PREFIX, check_margin};
+use millrace_host::{SHORTAGE_PREFIX, check_margin};
 use serde_json::Value;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -110,7 +110,6 @@ impl Grammars {
     }
 
     /// As [`Self::compile`], but text that the grammar prescribes may be spelled in any tokens, not only in the tokenizer's own.
-    #[doc(hidden)]
     pub fn compile_any_spelling(&self, lark: &str) -> Result<Matcher, GrammarError> {
         self.compile(&format!("{lark}\n%llguidance {{\"no_forcing\": true}}\n"))
     }
@@ -137,7 +136,7 @@ impl Shared {
     fn compile_and_cache(&self, lark: &str) -> Result<llguidance::Matcher, GrammarError> {
         check_schemas(lark)?;
         let factory = self.factory.get_or_init(|| self.build_factory()).as_ref().map_err(GrammarError::clone)?;
-        let stack_bytes = match millrace_memory::Limit::resource() {
+        let stack_bytes = match millrace_host::Limit::resource() {
             Some(_) => (BASE_STACK_BYTES + STACK_BYTES_PER_BYTE * lark.len()).min(COMPILE_STACK_BYTES),
             None => COMPILE_STACK_BYTES,
         };
@@ -319,7 +318,6 @@ impl Matcher {
     }
 
     /// What the grammar enforces here, or enforced where it failed.
-    #[doc(hidden)]
     #[must_use]
     pub const fn subject(&self) -> &GrammarSubject {
         &self.subject

@@ -51,10 +51,8 @@ pub fn resolve(model: &Path, files: Files, progress: Progress<'_>) -> Result<Pat
 
 /// The course of one file's download, for [`Hub::observer`]. Several files are downloaded at once, each on its own thread.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub enum Event<'a> {
     /// The transfer begins, or begins again.
-    #[non_exhaustive]
     Started {
         /// The file's name in the repository.
         file: &'a str,
@@ -64,7 +62,6 @@ pub enum Event<'a> {
         total_bytes: Option<u64>,
     },
     /// More has arrived.
-    #[non_exhaustive]
     Received {
         /// What is there now.
         bytes: u64,
@@ -72,7 +69,6 @@ pub enum Event<'a> {
     /// All has arrived, and is being compared with its digest.
     Verifying,
     /// The download is over.
-    #[non_exhaustive]
     Ended {
         /// Whether the file is there.
         complete: bool,
@@ -81,7 +77,6 @@ pub enum Event<'a> {
 
 /// Which of a model's files are needed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Files {
     /// Config, tokenizer and weights.
     All,
@@ -93,7 +88,6 @@ pub enum Files {
 
 /// `ORG/NAME[:QUANTIZATION][@REVISION]`: a repository, and a branch, tag or commit of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ModelId {
     /// `ORG/NAME`, or `NAME` for the oldest repositories.
     pub repository: String,
@@ -130,7 +124,6 @@ impl ModelId {
     }
 
     /// The same for any id, once it has resolved to `path`. It need not have a quantization.
-    #[doc(hidden)]
     pub fn name_of_file(model: &Path, path: &Path) -> Option<String> {
         Self::of_missing_path(model).filter(|_| path.is_file()).map(|id| id.name())
     }
@@ -194,7 +187,6 @@ fn plain(name: &str) -> String {
 
 /// Where the Hub and the cache are.
 #[derive(Clone)]
-#[non_exhaustive]
 pub struct Hub {
     /// The Hub or a mirror of it.
     pub endpoint: String,
@@ -302,7 +294,6 @@ pub struct HubError {
 
 /// The causes that callers treat differently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum HubErrorKind {
     /// The endpoint or the token is malformed.
     Settings,

@@ -7,12 +7,9 @@
 //! Replace a model's files by new ones; never edit them in place while a process serves them, because they are mapped.
 //!
 //! Code map: `gguf` and `safetensors` read containers; `gguf_model`, `gguf_text`, `gguf_pieces`, `directory`, `families`, `names` give
-//! them meaning; all end in [`ModelConfig`] (a description made of `parts`, from which [`spec`] and `digest` follow), `weights` and [`TextCodec`].
-#![cfg_attr(test, allow(deprecated))]
+//! them meaning; all end in [`ModelConfig`] (`layers` made of `parts`, from which [`spec`] and `digest` follow), `weights` and [`TextCodec`].
 
 mod codebook;
-#[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
-mod compat;
 mod config;
 mod control_tokens;
 mod digest;
@@ -25,7 +22,6 @@ mod directory_vocabulary;
 mod draft_head;
 mod embedding;
 mod error;
-mod extras;
 mod families;
 mod fine_tunes;
 mod generation;
@@ -36,12 +32,12 @@ mod gguf_parts;
 mod gguf_pieces;
 mod gguf_roles;
 mod gguf_text;
-#[doc(hidden)]
 pub mod gpu;
 mod grammar;
 pub mod hub;
 mod identity;
 mod json_file;
+mod layers;
 pub mod lora;
 mod mapping;
 mod misplaced;
@@ -51,6 +47,7 @@ mod overrides;
 mod parts;
 mod python_json;
 mod quantized;
+mod recurrent;
 mod request_defaults;
 mod rope;
 mod safetensors;
@@ -76,51 +73,46 @@ mod tiktoken;
 pub mod vision;
 mod weights;
 
-#[doc(hidden)]
 pub use codebook::{CodebookFormat, CodebookMatrix};
-pub use config::{
-    EOS_MAX, HEAD_DIM_MAX, HEADS_MAX, HIDDEN_MAX, INTERMEDIATE_MAX, LAYERS_MAX, ModelConfig, POSITIONS_MAX, VOCAB_MAX,
-};
+pub use config::{HEAD_DIM_MAX, ModelConfig};
 pub use control_tokens::ControlTokens;
 pub use draft_head::DraftHead;
 pub use embedding::{EmbeddingConfig, EmbeddingInput, EmbeddingTemplate, Reranker};
 pub use error::{CheckpointError, TextError};
-pub use extras::{Activation, DeltaNet, Extras, GateUp, LayerTable, LongRope, Mamba, QkNorm, QueryScale, ShortConv};
 pub use families::Architecture;
 pub use generation::GenerationDefaults;
-pub use gguf::{GGUF_ALIGNMENT_MAX, GGUF_KEYS_MAX, GGUF_NAME_BYTES_MAX, GGUF_TENSORS_MAX};
 pub use gguf_roles::InfillKeys;
 pub use grammar::{GRAMMAR_BYTES_MAX, GrammarError, GrammarSubject, Grammars, Matcher};
+pub use layers::{LayerConfig, LayerMixer, LayerMlp};
 pub use mapping::TensorBytes;
-#[doc(hidden)]
 pub use mapping::weight_reads;
 pub use misplaced::explain_missing;
 pub use ngrams::NgramEmbeddings;
 pub use overrides::HfOverrides;
 pub use parts::{
-    Attention, AttentionKind, EXPERTS_MAX, EXPERTS_TOTAL_MAX, Experts, Grouped, Groups, LATENT_MAX, LATENT_NORM_EPS, Latent, Mlp,
-    MlpKind, Norm, NormKind, Positions, Router, Score,
+    Activation, Attention, AttentionKind, EXPERTS_MAX, Experts, GateUp, Grouped, Groups, Latent, LayerTable, LongRope, Mlp,
+    MlpBiases, MlpKind, Norm, NormKind, Positions, QkNorm, QueryScale, Router, Score,
 };
 pub use quantized::{Code, QuantizedMatrix};
+pub use recurrent::{DeltaNet, Mamba2, ShortConv, StateShape};
 pub use request_defaults::RequestDefaults;
-pub use rope::{Llama3Scaling, ROPE_THETA_MAX, Rope, Scaling, Yarn};
-pub use safetensors::SAFETENSORS_HEADER_BYTES_MAX;
+pub use rope::{Llama3Scaling, Rope, Scaling, Yarn};
 pub use sparse::{Compress, Compression, GatedStreams, Indexing, Streams};
 pub use spec::ModelSpec;
 pub use stream::{DecodeStream, Special};
-pub use template::{CHAT_FUEL, CHAT_TEXT_BYTES_MAX, ChatOptions, TemplateTraits};
-pub use template_messages::{MESSAGES_MAX, call_arguments, message_text, normalize_messages, normalize_with_parts};
+pub use template::{ChatOptions, TemplateTraits};
+pub use template_messages::{MESSAGES_MAX, call_arguments, message_text, normalize_with_parts};
 pub use template_python::python_json;
-#[doc(hidden)]
 pub use template_schemas::SchemaRendering;
-pub use tensor::{QUANT_BLOCK, TensorType, TensorView};
-pub use text::{TEXT_BYTES_MAX, TextCodec};
-#[doc(hidden)]
+pub use tensor::TensorView;
+pub use text::TextCodec;
 pub use text_cache::{TokenCache, TokenScope};
-#[doc(hidden)]
 pub use text_fast::tokenizer_fallbacks;
 
+use config::{HEADS_MAX, HIDDEN_MAX, INTERMEDIATE_MAX, LAYERS_MAX, POSITIONS_MAX, VOCAB_MAX};
 use mapping::MappedFile;
+use millrace_ggml::GgmlType;
+use parts::LATENT_NORM_EPS;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use weights::Weights;
@@ -133,7 +125,6 @@ pub struct Checkpoint {
     pub text: Option<TextCodec>,
     /// What the operator sets for the fields that a request leaves out.
     pub request_defaults: RequestDefaults,
-    extras: Extras,
     overrides: HfOverrides,
     path: PathBuf,
     text_absent: Option<String>,
@@ -148,14 +139,11 @@ pub struct Checkpoint {
     tokenizer_digest: [u8; 32],
     weights_digest: OnceLock<[u8; 32]>,
     formats: OnceLock<quantized::Formats>,
-    /// See [`Self::cache_as`].
-    fp8_kv: bool,
     vision: Result<Option<vision::Vision>, String>,
 }
 
 /// Whether [`Checkpoint::open_with`] opens the weights of a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum WeightFiles {
     /// As [`Checkpoint::open`].
     Required,
@@ -186,17 +174,17 @@ impl Checkpoint {
     pub fn open_with(path: &Path, weights: WeightFiles, overrides: &HfOverrides) -> Result<Self, CheckpointError> {
         let has_none = || directory::lacks_weights(path) && path.join("config.json").exists();
         if weights == WeightFiles::Skipped || weights == WeightFiles::Optional && has_none() {
-            let (parts, extras) = directory::open_without_weights(path, overrides)?;
-            return Ok(Self::from_parts(path, parts, extras, overrides));
+            let parts = directory::open_without_weights(path, overrides)?;
+            return Ok(Self::from_parts(path, parts, overrides));
         }
         let metadata = std::fs::metadata(path).map_err(|e| CheckpointError::io(path, misplaced::explain_missing(path, e)))?;
         misplaced::refuse_other_weights(path)?;
         if !metadata.is_dir() && !overrides.is_empty() {
             return Err(CheckpointError::malformed(path, "--hf-overrides", "changes config.json, which a GGUF file lacks"));
         }
-        let (parts, extras) = if metadata.is_dir() { directory::open(path, overrides)? } else { open_gguf(path)? };
-        parts.weights.check(path, ModelSpec::new(&parts.config, &extras).weights())?;
-        Ok(Self::from_parts(path, parts, extras, overrides))
+        let parts = if metadata.is_dir() { directory::open(path, overrides)? } else { open_gguf(path)? };
+        parts.weights.check(path, ModelSpec::new(&parts.config).weights())?;
+        Ok(Self::from_parts(path, parts, overrides))
     }
 
     /// As [`Self::open`], but a directory may have no weight files at all. It then has no tensors, and its digests identify no weights.
@@ -215,7 +203,7 @@ impl Checkpoint {
         !self.weights.files.is_empty()
     }
 
-    fn from_parts(path: &Path, parts: Parts, extras: Extras, overrides: &HfOverrides) -> Self {
+    fn from_parts(path: &Path, parts: Parts, overrides: &HfOverrides) -> Self {
         let (text, text_absent) = match parts.text {
             Ok(codec) => (Some(codec), None),
             Err(reason) => (None, Some(reason)),
@@ -232,7 +220,6 @@ impl Checkpoint {
             config: parts.config,
             text,
             request_defaults: RequestDefaults::default(),
-            extras,
             overrides: overrides.clone(),
             path: path.into(),
             text_absent,
@@ -240,7 +227,6 @@ impl Checkpoint {
             tokenizer_digest: parts.tokenizer_digest,
             weights_digest: OnceLock::new(),
             formats: OnceLock::new(),
-            fp8_kv: false,
             vision: Ok(None),
         };
         checkpoint.vision = vision::Vision::read(&checkpoint).map_err(|error| error.to_string());
@@ -250,11 +236,6 @@ impl Checkpoint {
     /// How the model takes images: `None` for a text model, and an error if it has a vision encoder that cannot be used.
     pub fn vision(&self) -> Result<Option<&vision::Vision>, &str> {
         self.vision.as_ref().map(Option::as_ref).map_err(String::as_str)
-    }
-
-    /// What the model has beyond [`Self::config`].
-    pub fn extras(&self) -> &Extras {
-        &self.extras
     }
 
     /// Where the model was opened.
@@ -279,7 +260,6 @@ impl Checkpoint {
 
     /// The tokens that end a chat's answer: [`Self::end_tokens`], and the one with which the template closes the turn. A base model
     /// that was tuned for chat often names that one nowhere else. It is no part of the fingerprint.
-    #[doc(hidden)]
     pub fn chat_end_tokens(&self) -> Vec<u32> {
         let mut ends = self.end_tokens();
         ends.extend(self.turn_end);
@@ -303,14 +283,14 @@ impl Checkpoint {
         match self.quantized(name)? {
             Some(matrix) => {
                 let shape = vec![matrix.rows, matrix.groups.len()];
-                Ok(TensorView { dtype: TensorType::F32, shape, bytes: matrix.to_f32_bytes().into() })
+                Ok(TensorView { dtype: GgmlType::F32, shape, bytes: matrix.to_f32_bytes().into() })
             }
             None => self.weights.view(name).ok_or_else(missing),
         }
     }
 
     /// The codes and scales of a weight that a safetensors checkpoint stores quantised, or a GGUF file as MXFP4; `None` for any other.
-    /// [`Self::tensor`] gives such a weight dequantised, as [`TensorType::F32`].
+    /// [`Self::tensor`] gives such a weight dequantised, as [`GgmlType::F32`].
     pub fn quantized(&self, name: &str) -> Result<Option<QuantizedMatrix>, CheckpointError> {
         self.weights.quantized(name).transpose()
     }
@@ -321,7 +301,7 @@ impl Checkpoint {
     }
 
     /// How [`Self::tensor`] gives a tensor, without reading it.
-    pub fn tensor_type(&self, name: &str) -> Option<TensorType> {
+    pub fn tensor_type(&self, name: &str) -> Option<GgmlType> {
         self.weights.dtype(name)
     }
 
@@ -345,14 +325,14 @@ impl Checkpoint {
         self.tokenizer_digest
     }
 
-    /// Digest of the configuration: [`ModelConfig::digest`], extended by the [`Extras`] where there are some.
+    /// [`ModelConfig::digest`] of its configuration.
     pub fn config_digest(&self) -> [u8; 32] {
-        self.extras.digest(self.config.digest())
+        self.config.digest()
     }
 
     /// As [`Self::config_digest`], but equal with and without the weight files.
     pub fn weightless_digest(&self) -> [u8; 32] {
-        self.extras.digest(self.config.weightless_digest())
+        self.config.weightless_digest()
     }
 
     /// Names the model: equal on two machines exactly if weights, configuration and tokenizer are. The first call reads all weights.
@@ -371,7 +351,7 @@ fn end_tokens(config: &ModelConfig, text: Option<&TextCodec>) -> Vec<u32> {
     config.eos.iter().chain(further).copied().collect()
 }
 
-fn open_gguf(path: &Path) -> Result<(Parts, Extras), CheckpointError> {
+fn open_gguf(path: &Path) -> Result<Parts, CheckpointError> {
     let mapped = MappedFile::open(path)?;
     if !mapped.bytes().starts_with(b"GGUF") {
         let reason = "neither a directory with config.json nor a file that begins with GGUF".to_owned();
@@ -388,14 +368,14 @@ fn open_gguf(path: &Path) -> Result<(Parts, Extras), CheckpointError> {
         later.push(file);
     }
     let files: Vec<&[u8]> = std::iter::once(&mapped).chain(&later).map(MappedFile::bytes).collect();
-    let (config, extras) = gguf_model::config(&gguf, &files, model_name(path))?;
-    gguf_model::fill(&gguf, &config, &extras, &mut weights)?;
+    let config = gguf_model::config(&gguf, &files, model_name(path))?;
+    gguf_model::fill(&gguf, &config, &mut weights)?;
     let text = gguf_text::codec(&gguf, config.vocab_size)?;
     let tokenizer_digest = gguf_text::digest(&gguf);
     let generation = GenerationDefaults::of_gguf(&gguf);
     weights.files.push(mapped);
     weights.files.extend(later);
-    Ok((Parts { config, text, generation, weights, tokenizer_digest }, extras))
+    Ok(Parts { config, text, generation, weights, tokenizer_digest })
 }
 
 /// The id of a snapshot in the Hugging Face cache. Else the last part of the path without a `.gguf` ending and the number of the file. Links are not followed: download caches name what they point to by its digest.

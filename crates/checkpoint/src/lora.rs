@@ -42,7 +42,6 @@ pub struct LoraAdapter {
 
 impl LoraAdapter {
     /// The files of an adapter's directory that [`Self::open`] reads.
-    #[doc(hidden)]
     pub fn files_in(directory: &Path) -> [PathBuf; 2] {
         let [plain, pickled] = WEIGHTS.map(|name| directory.join(name));
         let is_pickled = !plain.exists() && pickled.exists();
@@ -96,7 +95,6 @@ impl LoraAdapter {
 
 /// One value of `--lora-modules`: `NAME=PATH`, or vLLM's JSON form with `name` and `path`.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Deserialize)]
-#[non_exhaustive]
 pub struct LoraModule {
     /// What clients put in `model`.
     pub name: String,

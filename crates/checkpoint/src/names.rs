@@ -2,9 +2,11 @@
 //!
 //! Conventions: transformers' `modeling_*.py`; llama.cpp's `gguf-py/gguf/constants.py` and `convert_hf_to_gguf.py`.
 
+use millrace_ggml::GgmlType;
+
 use crate::families::{GgufFamily, Stacked};
 use crate::weights::{Order, Slot};
-use crate::{AttentionKind, Extras, ModelConfig, TensorType};
+use crate::{AttentionKind, ModelConfig};
 
 /// Pairs of a name in the file and the canonical one.
 pub(crate) type Renames = [(&'static str, &'static str)];
@@ -111,23 +113,16 @@ pub(crate) fn piece_of(name: &str) -> Option<(String, usize)> {
 
 /// The canonical name of a module that a config names.
 pub(crate) fn module(config: &ModelConfig, name: &str) -> String {
-    let empty = Slot {
-        file: 0,
-        range: 0..0,
-        dtype: Ok(TensorType::F32),
-        shape: Vec::new(),
-        order: Order::Canonical,
-        quantized: None,
-        codebook: None,
-    };
+    let empty =
+        Slot { file: 0, range: 0..0, dtype: Ok(GgmlType::F32), shape: Vec::new(), order: Order::Canonical, quantized: None };
     let canonical = in_directory(config, format!("{name}.weight"), empty).pop();
     canonical.map_or_else(|| name.into(), |(weight, _)| weight.trim_end_matches(".weight").into())
 }
 
 /// Canonical names and places of a tensor of a GGUF file.
-pub(crate) fn in_gguf(config: &ModelConfig, extras: &Extras, family: &GgufFamily, name: &str, slot: Slot) -> Vec<(String, Slot)> {
+pub(crate) fn in_gguf(config: &ModelConfig, family: &GgufFamily, name: &str, slot: Slot) -> Vec<(String, Slot)> {
     let (name, slot) = one_in_gguf(config, family, name, slot);
-    let parts = (family.split)(config, extras, &name, &slot).or_else(|| unstacked(config, Stacked::AsLinear, &name, &slot));
+    let parts = (family.split)(config, &name, &slot).or_else(|| unstacked(config, Stacked::AsLinear, &name, &slot));
     parts.unwrap_or_else(|| vec![(name, slot)])
 }
 
@@ -141,7 +136,12 @@ pub(crate) fn part_of(slot: &Slot, (index, count): (usize, usize), shape: [usize
 /// The tensors of single experts, if `name` holds those of all.
 fn unstacked(config: &ModelConfig, stacked: Stacked, name: &str, slot: &Slot) -> Option<Vec<(String, Slot)>> {
     let (prefix, part) = name.split_once(".experts.")?;
-    prefix.strip_prefix("model.layers.")?.trim_end_matches(".mlp").parse().ok().filter(|layer: &usize| *layer < config.layers)?;
+    prefix
+        .strip_prefix("model.layers.")?
+        .trim_end_matches(".mlp")
+        .parse()
+        .ok()
+        .filter(|layer: &usize| *layer < config.layers.len())?;
     let biased = part.strip_suffix("_bias").or_else(|| part.strip_suffix(".bias"));
     let (projection, kind) = biased.map_or((part, "weight"), |projection| (projection, "bias"));
     let projection = projection.strip_suffix(".weight").unwrap_or(projection);

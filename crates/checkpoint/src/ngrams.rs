@@ -14,15 +14,12 @@ const SPLITMIX_GAMMA: u64 = 0x9E37_79B9_7F4A_7C15;
 /// From the seed of one layer to that of the next.
 const SEED_STEP: u64 = 10_007;
 
-/// The n-gram embeddings of a model. Each of their layers has a table of its own.
+/// The n-gram embeddings of a model. Each layer that begins with them is recurrent, and has a table of its own.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct NgramEmbeddings {
-    /// The layers that begin with one; ascending. All are recurrent.
-    pub layers: Vec<usize>,
     /// Tokens of the longest n-gram. Each length from 2 on has the same number of heads.
     pub ngram_size: usize,
-    /// For each of those layers, the rows that each head has in its table.
+    /// For each table, the rows that each head has in it.
     pub head_rows: Vec<Vec<usize>>,
     /// A table is padded to a multiple of so many rows.
     pub rows_multiple: usize,
@@ -37,7 +34,7 @@ pub struct NgramEmbeddings {
 }
 
 impl NgramEmbeddings {
-    /// That of the layer at `index` of [`Self::layers`].
+    /// The hash of the table at `index` of [`Self::head_rows`].
     pub(crate) fn hash(&self, index: usize, vocab_size: usize) -> NgramHash {
         let half_bound = (i64::MAX as u64 / vocab_size as u64 / 2).max(1);
         let seed = self.seed.wrapping_add(SEED_STEP * index as u64);
@@ -51,14 +48,6 @@ impl NgramEmbeddings {
             offsets: (0..sizes.len()).map(|head| sizes[..head].iter().sum()).collect(),
             sizes,
         }
-    }
-
-    /// For the digest.
-    pub(crate) fn numbers(&self) -> Vec<f64> {
-        let Self { layers, ngram_size, head_rows, rows_multiple, head_dim, conv_taps, seed, eos } = self;
-        let sizes = [*ngram_size, *rows_multiple, *head_dim, *conv_taps, layers.len()];
-        let counts = sizes.iter().chain(layers).chain(head_rows.iter().flatten()).map(|count| *count as f64);
-        counts.chain([(*seed >> 32) as u32, *seed as u32, *eos].map(f64::from)).collect()
     }
 }
 

@@ -21,7 +21,6 @@ const FP4_VALUES: [f32; 16] = [0.0, 0.5, 1.0, 1.5, 2.0, 3.0, 4.0, 6.0, -0.0, -0.
 
 /// What the bits of a quantised weight mean.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Code {
     /// One byte: E4M3 without infinities.
     Fp8,
@@ -35,7 +34,6 @@ pub enum Code {
 
 impl Code {
     /// The number that each byte stands for. Of a 4-bit code, that is the byte's low nibble.
-    #[doc(hidden)]
     pub fn values(self) -> [f32; 256] {
         std::array::from_fn(|code| match self {
             Self::Fp8 => fp8_value(code as u8),
@@ -61,7 +59,6 @@ impl Code {
 
 /// A linear layer's quantised weights, `[out, in]`: `(value(code) - zero) * scale`, with the scale and zero point of the column's group.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct QuantizedMatrix {
     /// How to read `codes`.
     pub code: Code,

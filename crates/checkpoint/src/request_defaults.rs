@@ -11,7 +11,6 @@ use crate::{Checkpoint, GenerationDefaults};
 
 /// The defaults beside [`Checkpoint::generation`]. They are no part of the fingerprint.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct RequestDefaults {
     /// Variables of the chat template.
     pub template_kwargs: Map<String, Value>,
@@ -34,7 +33,6 @@ impl Checkpoint {
 
     /// The sampling defaults of other weights, given as by [`GenerationDefaults::to_json`], under the operator's settings.
     /// `None` if [`Self::generation`] holds for them too.
-    #[doc(hidden)]
     pub fn generation_of(&self, json: &str) -> Option<GenerationDefaults> {
         let mut fields: Map<String, Value> = serde_json::from_str(json).ok()?;
         fields.extend(self.generation_overrides.clone()?);

@@ -7,7 +7,7 @@ use std::f64::consts::TAU;
 use std::path::Path;
 
 /// Most that theta may be: the largest in use is 1e7 to 1e8.
-pub const ROPE_THETA_MAX: f64 = 1e12;
+pub(crate) const ROPE_THETA_MAX: f64 = 1e12;
 
 /// Rotary settings. Call [`Rope::inverse_frequencies`]; the fields are for the fingerprint and for display.
 #[derive(Debug, Clone, PartialEq)]

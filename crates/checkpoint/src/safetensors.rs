@@ -4,15 +4,16 @@
 //! stops a process built with overflow checks), and it lets a repeated name win silently.
 //! Format: <https://huggingface.co/docs/safetensors>: u64 length, JSON header, data without holes or overlaps.
 
+use crate::CheckpointError;
 use crate::mapping::MappedFile;
 use crate::weights::{Order, Slot};
-use crate::{CheckpointError, TensorType};
+use millrace_ggml::GgmlType;
 use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, Visitor};
 use std::collections::BTreeSet;
 use std::path::Path;
 
 /// Longest JSON header, the limit of the format's own reader.
-pub const SAFETENSORS_HEADER_BYTES_MAX: u64 = 100_000_000;
+pub(crate) const SAFETENSORS_HEADER_BYTES_MAX: u64 = 100_000_000;
 /// Most data that a bare header may describe. It keeps sums of sizes from overflowing.
 const LISTED_BYTES_MAX: usize = 1 << 44;
 /// Most sides of a tensor.
@@ -58,13 +59,13 @@ struct Info {
 impl Info {
     fn slot(self, path: &Path, name: &str, file: usize, data_start: usize) -> Result<Slot, CheckpointError> {
         let dtype = match self.dtype.as_str() {
-            "F32" => Ok(TensorType::F32),
-            "F16" => Ok(TensorType::F16),
-            "BF16" => Ok(TensorType::BF16),
+            "F32" => Ok(GgmlType::F32),
+            "F16" => Ok(GgmlType::F16),
+            "BF16" => Ok(GgmlType::BF16),
             other => Err(other.to_owned()),
         };
         let (start, end) = self.data_offsets;
-        let misfit = |dtype: &TensorType| dtype.bytes_for(&self.shape) != Some(end - start);
+        let misfit = |dtype: &GgmlType| dtype.bytes_for(&self.shape) != Some(end - start);
         if self.shape.len() > SIDES_MAX || dtype.as_ref().is_ok_and(misfit) {
             let reason = format!("shape {:?} of {} does not take {} bytes", self.shape, self.dtype, end - start);
             return Err(CheckpointError::malformed(path, format!("tensor {name}"), reason));
@@ -76,7 +77,6 @@ impl Info {
             shape: self.shape,
             order: Order::Canonical,
             quantized: None,
-            codebook: None,
         })
     }
 }

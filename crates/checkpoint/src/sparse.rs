@@ -14,7 +14,6 @@ const SINKHORN_ITERATIONS_MAX: usize = 1000;
 
 /// An indexer scores all cached entries with small keys of its own, and attention reads only the best.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Indexing {
     /// Entries that a token attends to.
     pub top_k: usize,
@@ -24,8 +23,6 @@ pub struct Indexing {
     pub head_dim: usize,
     /// Its RoPE rotates neighbouring elements together.
     pub pairs: bool,
-    /// Layers that have no indexer, and take the choice of the layer before; ascending, and never the first.
-    pub shared_layers: Vec<usize>,
     /// Set where a key stands for a group of so many tokens. Attention then reads all tokens of `top_k` groups, and those of the
     /// unfinished one.
     pub pool: Option<usize>,
@@ -33,12 +30,9 @@ pub struct Indexing {
 
 /// Attention over a window of tokens and over compressed entries, with one vector as both key and value.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Compression {
     /// Tokens that every layer sees uncompressed.
     pub window: usize,
-    /// How each layer compresses; `None` where it has only the window.
-    pub layers: Vec<Option<Compress>>,
     /// Groups of heads that are projected by themselves before the output projection.
     pub output_groups: usize,
     /// Width of a group after that.
@@ -47,7 +41,6 @@ pub struct Compression {
 
 /// How one layer compresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Compress {
     /// Tokens of an entry.
     pub ratio: usize,
@@ -57,7 +50,6 @@ pub struct Compress {
 
 /// Hyper-connections: several residual streams, which are mixed around each mixer and each MLP.
 #[derive(Debug, Clone, Copy, PartialEq)]
-#[non_exhaustive]
 pub struct Streams {
     /// How many.
     pub count: usize,
@@ -69,7 +61,6 @@ pub struct Streams {
 
 /// Several residual streams that stay apart. Gates weigh each element of them in a sublayer's input, and its output in each of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct GatedStreams {
     /// How many.
     pub count: usize,
@@ -78,8 +69,8 @@ pub struct GatedStreams {
 }
 
 impl Indexing {
-    /// `rotated` elements of a head are rotated.
-    pub(crate) fn validate(&self, file: &Path, rotated: usize) -> Result<(), CheckpointError> {
+    pub(crate) fn validate(&self, file: &Path, config: &ModelConfig) -> Result<(), CheckpointError> {
+        let rotated = config.rotated();
         count(file, "index_topk", self.top_k, POSITIONS_MAX)?;
         count(file, "index_n_heads", self.heads, HEADS_MAX)?;
         count(file, "index_head_dim", self.head_dim, HEAD_DIM_MAX)?;
@@ -87,17 +78,10 @@ impl Indexing {
             let reason = format!("{} is less than qk_rope_head_dim {rotated}", self.head_dim);
             return Err(CheckpointError::malformed(file, "index_head_dim", reason));
         }
-        match self.shared_layers.first() {
-            Some(0) => Err(CheckpointError::malformed(file, "indexer_types", "the first layer has no indexer to share")),
-            _ => Ok(()),
+        if config.layers[0].shares_indexer {
+            return Err(CheckpointError::malformed(file, "indexer_types", "the first layer has no indexer to share"));
         }
-    }
-
-    pub(crate) fn numbers(&self) -> Vec<f64> {
-        let Self { top_k, heads, head_dim, pairs, shared_layers, pool } = self;
-        let counts = [*top_k, *heads, *head_dim, usize::from(*pairs)];
-        // The sign tells a pool from a layer.
-        counts.iter().chain(shared_layers).map(|n| *n as f64).chain(pool.map(|tokens| -(tokens as f64))).collect()
+        Ok(())
     }
 }
 
@@ -110,18 +94,13 @@ impl Compression {
             let reason = format!("{} does not divide num_attention_heads {}", self.output_groups, config.attention.heads);
             return Err(CheckpointError::malformed(file, "o_groups", reason));
         }
-        let holds_all = |tokens: usize| self.layers.iter().flatten().all(|layer| tokens.is_multiple_of(layer.ratio));
+        let holds_all =
+            |tokens: usize| config.layers.iter().filter_map(|layer| layer.compress).all(|own| tokens.is_multiple_of(own.ratio));
         if !(1..=COMPRESSED_BLOCK_MAX).any(holds_all) {
             let reason = format!("have no common multiple from 1 to {COMPRESSED_BLOCK_MAX}");
             return Err(CheckpointError::malformed(file, "compress_rates", reason));
         }
         Ok(())
-    }
-
-    pub(crate) fn numbers(&self) -> Vec<f64> {
-        let Self { window, layers, output_groups, output_rank } = self;
-        let layer = |layer: &Option<Compress>| layer.map_or([0, 0], |Compress { ratio, indexed }| [ratio, indexed.into()]);
-        [*window, *output_groups, *output_rank].into_iter().chain(layers.iter().flat_map(layer)).map(|n| n as f64).collect()
     }
 }
 
@@ -140,10 +119,5 @@ impl Streams {
             true => Ok(()),
             false => Err(CheckpointError::malformed(file, "hc_eps", format!("{} is not between 0 and 1", self.eps))),
         }
-    }
-
-    pub(crate) fn numbers(&self) -> Vec<f64> {
-        let Self { count, iterations, eps } = *self;
-        vec![count as f64, iterations as f64, eps]
     }
 }

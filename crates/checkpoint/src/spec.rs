@@ -1,6 +1,6 @@
 //! What a forward pass needs to know of a model: each layer's parts, and each weight's name, shape and shard axis.
 //!
-//! A [`ModelSpec`] follows from a [`ModelConfig`] and its [`Extras`] alone, so it exists without a checkpoint too. The check of a
+//! A [`ModelSpec`] follows from a [`ModelConfig`] alone, so it exists without a checkpoint too. The check of a
 //! checkpoint's tensors, memory estimates and loading all read it. It is not part of any digest.
 
 mod build;
@@ -35,18 +35,16 @@ pub use page_map::{BlockBytes, CachePages, PageMap};
 pub(crate) use page_size::BLOCK_TOKENS_MAX;
 pub use parallel::{Parallel, ParallelError, Placement, Rank};
 pub use pooled::{GatedPool, MeanIndexer, SparseHeads};
-#[doc(hidden)]
 pub use sparse::INDEX_SCORE_TOKENS;
 pub use sparse::{CompressedKeys, Compressor, HyperConnections, IndexKeys, Indexer, SparseAttention, SparseKeys, StreamMix};
 pub use vision::{Projection, Projector, TowerLayer, TowerSpec};
 pub(crate) use weight::Values;
 pub use weight::{Axis, Cut, Linear, Norm, Part, Shard, Unit, Weight};
 
-use crate::{Activation, Checkpoint, DeltaNet, Experts, Extras, GateUp, Latent, ModelConfig, QueryScale};
+use crate::{Activation, Checkpoint, Experts, GateUp, Latent, ModelConfig, QueryScale, StateShape};
 
 /// A decoder-only transformer, from the embedding to the LM head, or [one rank's part](ModelSpec::for_rank) of it.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub struct ModelSpec {
     /// Token ids are below this.
     pub vocab_size: usize,
@@ -86,7 +84,6 @@ pub struct ModelSpec {
 
 /// A RoPE with its frequencies worked out.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub struct Rotary {
     /// Radians per position, `[rotated elements of a head / 2]`.
     pub inverse_frequencies: Vec<f32>,
@@ -98,7 +95,6 @@ pub struct Rotary {
 
 /// The frequencies of all positions of a sequence that is longer than `short_tokens`.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub struct LongRotary {
     /// Tokens of the longest sequence that uses the ordinary frequencies.
     pub short_tokens: usize,
@@ -108,7 +104,6 @@ pub struct LongRotary {
 
 /// What the attention kernels need beside the KV layout.
 #[derive(Debug, Clone, Copy, PartialEq)]
-#[non_exhaustive]
 pub struct AttentionShape {
     /// Query heads.
     pub heads: usize,
@@ -138,7 +133,6 @@ impl AttentionShape {
 ///
 /// A layer may lack either half. Its one norm is then both `input_norm` and `mlp_norm`.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub struct Layer {
     /// Before the mixer.
     pub input_norm: Norm,
@@ -176,14 +170,15 @@ pub struct Layer {
 
 /// The part of a layer that mixes tokens.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub enum Mixer {
     /// MHA, GQA or MQA.
     Attention(Box<Attention>),
     /// Multi-head latent attention.
     Mla(Box<Mla>),
-    /// Gated DeltaNet or Mamba-2.
+    /// Gated DeltaNet or Kimi Delta Attention.
     DeltaNet(Box<GatedDeltaNet>),
+    /// Mamba-2.
+    Mamba2(Box<Mamba2>),
     /// Attention that reads only some of its cache.
     Sparse(Box<SparseAttention>),
     /// The layer is only an MLP.
@@ -196,7 +191,6 @@ pub enum Mixer {
 
 /// Attention in which each KV head has keys and values of its own.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub struct Attention {
     /// Query heads.
     pub heads: usize,
@@ -224,7 +218,6 @@ pub struct Attention {
 
 /// Multi-head latent attention (DeepSeek-V2, arXiv 2405.04434, section 2.1).
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub struct Mla {
     /// Query heads.
     pub heads: usize,
@@ -244,7 +237,6 @@ pub struct Mla {
 
 /// A layer of [`ShortConv`](crate::ShortConv).
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub struct GatedConv {
     /// To `B`, `C` and `x`, each of all channels.
     pub input: Linear,
@@ -266,41 +258,62 @@ impl GatedConv {
     }
 }
 
-/// A Gated DeltaNet layer (arXiv 2412.06464), its finer form [Kimi Delta Attention](DeltaNet::kimi), or its simpler form [Mamba-2](crate::Mamba).
+/// A Gated DeltaNet layer (arXiv 2412.06464), or its finer form [Kimi Delta Attention](crate::DeltaNet::kimi).
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub struct GatedDeltaNet {
-    /// Heads and their sizes.
-    pub shape: DeltaNet,
     /// As stored; see [`Self::ordered_input`].
     pub input: Linear,
     /// The rows of `input` lie key head by key head.
     pub input_by_head: bool,
+    /// In Kimi Delta Attention `input` gives the channels, `beta`, and a latent for each of these two, which lead to the output's gate
+    /// and to the decays.
+    pub low_rank: Option<[Linear; 2]>,
+    /// See [`ModelConfig::decay_lower_bound`].
+    pub decay_lower_bound: Option<f64>,
+    /// The output is multiplied by the sigmoid of its gate, and not by the SiLU.
+    pub sigmoid_gate: bool,
+    /// Its norm is of each head's output, before the gate.
+    pub recurrence: Recurrence,
+}
+
+/// A Mamba-2 layer (arXiv 2405.21060). Unlike Gated DeltaNet, it writes a value without subtracting what the state recalls of its key.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Mamba2 {
+    /// To the gate, the convolution's channels, then the time step of each head.
+    pub input: Linear,
+    /// `[heads]`: each head's input times this is added to its output.
+    pub skip: Weight,
+    /// Its norm comes after the gate, spans the heads of a group, and has weights for all heads.
+    pub recurrence: Recurrence,
+}
+
+/// What both have after their input projection: a short causal convolution, a matrix of state for each head that decays, and a norm.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Recurrence {
+    /// Heads and their sizes.
+    pub shape: StateShape,
     /// `[channels, 1, conv_taps]`.
     pub conv: Weight,
     /// `[channels]`.
     pub conv_bias: Option<Weight>,
     /// `[value_heads]`: logarithms of the decay rates.
     pub a_log: Weight,
-    /// One for each [decay](DeltaNet::head_decays) of each value head.
+    /// `[value_heads]`, or in Kimi Delta Attention `[value_heads * key_dim]`.
     pub dt_bias: Weight,
-    /// In Kimi Delta Attention `input` gives the channels, `beta`, and a latent for each of these two, which lead to the output's gate
-    /// and to the decays.
-    pub low_rank: Option<[Linear; 2]>,
-    /// See [`Extras::decay_lower_bound`].
-    pub decay_lower_bound: Option<f64>,
-    /// `[value_heads]`: Mamba-2 adds each value times this to its head's output.
-    pub skip: Option<Weight>,
-    /// Of each head's output, before the gate. Mamba-2's comes after the gate, spans a key head's value heads, and has weights for all.
+    /// Of the output.
     pub norm: Norm,
 }
 
 impl GatedDeltaNet {
+    /// Whether the layer is Kimi Delta Attention.
+    pub fn is_kimi(&self) -> bool {
+        self.low_rank.is_some()
+    }
+
     /// The projection to the convolution's channels, the output's gate, then `beta` and the decay of each value head.
-    /// Mamba-2 has the gate, the channels, then the time step of each value head.
     pub fn ordered_input(&self) -> Linear {
         let ([qkvz, ba], true) = (&self.input.weights[..], self.input_by_head) else { return self.input.clone() };
-        let DeltaNet { key_heads, value_heads, key_dim, value_dim, .. } = self.shape;
+        let StateShape { key_heads, value_heads, key_dim, value_dim, .. } = self.recurrence.shape;
         let by_part = |weight: &Weight, lens: &[usize]| -> Vec<Weight> {
             let (stride, start) = (lens.iter().sum::<usize>(), |part: usize| lens[..part].iter().sum::<usize>());
             let rows = |part, head| head * stride + start(part)..head * stride + start(part + 1);
@@ -314,7 +327,6 @@ impl GatedDeltaNet {
 
 /// The part of a layer that transforms each token by itself.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub enum Mlp {
     /// SwiGLU and its relatives, and ReLU squared.
     Gated(GatedMlp),
@@ -328,7 +340,6 @@ pub enum Mlp {
 
 /// `down(activation(gate(x), up(x)))`.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub struct GatedMlp {
     /// `[2 * width, hidden]`, or half of that without a gate.
     pub gate_up: Linear,
@@ -342,7 +353,6 @@ pub struct GatedMlp {
 
 /// `down(gelu(up(x)))`, GELU by its tanh formula.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub struct GeluMlp {
     /// `[width, hidden]`.
     pub up: Linear,
@@ -352,7 +362,6 @@ pub struct GeluMlp {
 
 /// A mixture of experts.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub struct Moe {
     /// Counts, and how a token's experts are chosen.
     pub shape: Experts,
@@ -362,8 +371,6 @@ pub struct Moe {
     pub router_bias: Option<Weight>,
     /// `[experts]`, added to the scores for the choice only.
     pub score_bias: Option<Weight>,
-    /// Scores are `sqrt(softplus(logit))`, whatever `shape` says.
-    pub sqrt_softplus: bool,
     /// `[vocab, chosen]`: the experts of each token id. The router then only weighs them.
     pub token_experts: Option<Weight>,
     /// The routed experts, all of one shape. With expert parallelism, a rank has only some.
@@ -376,8 +383,6 @@ pub struct Moe {
     pub shared: Option<GatedMlp>,
     /// `[1, hidden]`: its sigmoid weighs the shared expert.
     pub shared_gate: Option<Weight>,
-    /// A routed expert's weight multiplies its input, not its output.
-    pub weighted_input: bool,
     /// `[experts]`: multiplies each expert's weight.
     pub expert_scales: Option<Weight>,
     /// Set where the routed experts and the shared one are branches with norms of their own.
@@ -388,7 +393,6 @@ pub struct Moe {
 
 /// The mixture gives `shared_output(shared(mlp_norm(hidden))) + routed_output(routed(routed_input(hidden)))`.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub struct BranchNorms {
     /// Of the hidden state, for the router.
     pub router: Norm,
@@ -402,8 +406,8 @@ pub struct BranchNorms {
 
 impl ModelSpec {
     /// The spec of a valid configuration. Takes time and memory in proportion to the number of tensors.
-    pub fn new(config: &ModelConfig, extras: &Extras) -> Self {
-        build::model(config, extras)
+    pub fn new(config: &ModelConfig) -> Self {
+        build::model(config)
     }
 
     /// Parameters of all weights together.
@@ -425,7 +429,7 @@ impl ModelSpec {
 impl Checkpoint {
     /// The model's spec, built anew from [`Self::config`] on each call.
     pub fn spec(&self) -> ModelSpec {
-        ModelSpec::new(&self.config, self.extras())
+        ModelSpec::new(&self.config)
     }
 
     /// Canonical name and shape of each of [`ModelSpec::weights`].

@@ -17,7 +17,7 @@ use std::io;
 use std::sync::OnceLock;
 
 /// Steps that rendering a short chat may take; a message takes some 30.
-pub const CHAT_FUEL: u64 = 4_000_000;
+pub(crate) const CHAT_FUEL: u64 = 4_000_000;
 /// Some templates, such as Gemma 4's, scan the chat for each message. A long chat gets so many steps a message, up to a limit.
 const MESSAGE_FUEL: u64 = 32_000;
 const LONG_CHAT_FUEL_MAX: u64 = 8 * CHAT_FUEL;
@@ -26,7 +26,7 @@ const LONG_CHAT_FUEL_MAX: u64 = 8 * CHAT_FUEL;
 const COPIED_BYTES_PER_FUEL: u64 = 8;
 const COPY_FUEL_MAX: u64 = 128 * CHAT_FUEL;
 /// Longest rendered prompt, in bytes.
-pub const CHAT_TEXT_BYTES_MAX: usize = crate::TEXT_BYTES_MAX;
+pub(crate) const CHAT_TEXT_BYTES_MAX: usize = crate::text::TEXT_BYTES_MAX;
 const NAME: &str = "chat_template";
 /// Appended to a message that is to be continued, to find its end in the prompt.
 const CONTINUE_TAG: &str = "CONTINUE_FINAL_MESSAGE_TAG ";
@@ -36,7 +36,6 @@ pub(crate) type SpecialTokens = BTreeMap<String, String>;
 
 /// What a template gets beside the messages.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct ChatOptions<'a> {
     /// In OpenAI's shape. With none, the template's `tools` is `None`.
     pub tools: &'a [Json],
@@ -58,7 +57,6 @@ impl Default for ChatOptions<'_> {
 
 /// What a template does with messages and tools, found by rendering small chats.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct TemplateTraits {
     /// The template's text.
     pub source: String,
@@ -77,13 +75,11 @@ pub struct TemplateTraits {
 impl TemplateTraits {
     /// The template's reasoning effort that is nearest to `asked`. `None` if the template has no fixed levels, or if `asked` is
     /// not a standard level.
-    #[doc(hidden)]
     pub fn nearest_effort(&self, asked: &str) -> Option<&'static str> {
         self.efforts.nearest(asked)
     }
 
     /// What the template prints of a tool's schema.
-    #[doc(hidden)]
     pub fn schema_rendering(&self) -> &SchemaRendering {
         &self.schemas
     }

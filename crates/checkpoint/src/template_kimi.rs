@@ -7,8 +7,9 @@ use std::collections::{BTreeMap, HashSet};
 
 use serde_json::Value;
 
+use crate::python_json;
+use crate::template::CHAT_TEXT_BYTES_MAX;
 use crate::template_python::python_str;
-use crate::{CHAT_TEXT_BYTES_MAX, python_json};
 
 /// The template's variable.
 pub(crate) const DECLARATIONS: &str = "tools_ts_str";

@@ -11,17 +11,6 @@ pub(crate) const REASONING_FIELDS: [&str; 3] = ["reasoning_content", "reasoning"
 
 type Fields = Map<String, Value>;
 
-/// The messages in one shape: `content` is a string, roles are named as models know them, empty fields are left out (templates ask only
-/// whether a field is there), the legacy `function_call` is a tool call, and each tool call has a `type`, a `function.name` and
-/// `function.arguments`. Applying it twice changes nothing more.
-pub fn normalize_messages(messages: &Value) -> Result<Vec<Value>, TextError> {
-    let mut messages = normalize_with_parts(messages)?;
-    for message in messages.iter_mut().filter(|message| message["content"].is_array()) {
-        message["content"] = message_text(message).into();
-    }
-    Ok(messages)
-}
-
 /// The content of a normalized message, with its parts joined by line feeds.
 pub fn message_text(message: &Value) -> Cow<'_, str> {
     match &message["content"] {
@@ -30,7 +19,9 @@ pub fn message_text(message: &Value) -> Cow<'_, str> {
     }
 }
 
-/// As [`normalize_messages`], but content of several parts stays a list of `text` parts, for the templates that take one.
+/// The messages in one shape: `content` is a string or a list of several `text` parts, roles are named as models know them, empty fields
+/// are left out (templates ask only whether a field is there), the legacy `function_call` is a tool call, and each tool call has a `type`,
+/// a `function.name` and `function.arguments`. Applying it twice changes nothing more.
 pub fn normalize_with_parts(messages: &Value) -> Result<Vec<Value>, TextError> {
     let Value::Array(list) = messages else { return Err(wrong("messages".into(), "is not an array")) };
     if list.is_empty() || list.len() > MESSAGES_MAX {

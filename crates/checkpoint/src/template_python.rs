@@ -99,7 +99,7 @@ fn indent(text: &str, args: Rest<ValueOrKwargs>) -> Result<String, Error> {
     for (number, line) in format!("{text}\n").lines().enumerate() {
         let indented = if number == 0 { first } else { blank || !line.is_empty() };
         out.extend([if number > 0 { "\n" } else { "" }, if indented { &margin } else { "" }, line]);
-        if out.len() > crate::CHAT_TEXT_BYTES_MAX {
+        if out.len() > crate::template::CHAT_TEXT_BYTES_MAX {
             return Err(invalid("a text is too large to indent"));
         }
     }
@@ -194,7 +194,7 @@ impl Printer {
     }
 
     fn value(&mut self, value: &Value, depth: usize) -> Result<(), Error> {
-        if depth > DEPTH_MAX || self.out.len() > crate::CHAT_TEXT_BYTES_MAX {
+        if depth > DEPTH_MAX || self.out.len() > crate::template::CHAT_TEXT_BYTES_MAX {
             return Err(invalid("a value is too deep or too large to print"));
         }
         if let Some(number) = float(value) {

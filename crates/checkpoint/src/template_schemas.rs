@@ -6,7 +6,6 @@ use serde_json::{Map, Value, json};
 const KEYWORDS: [&str; 9] = ["default", "description", "enum", "items", "nullable", "properties", "required", "title", "type"];
 
 /// What a template prints of a tool's schema.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SchemaRendering {
     /// Not even the names of the arguments.

@@ -3,78 +3,18 @@
 //! The block formats are those of ggml (`ggml-common.h`, `dequantize_row_q*` in `ggml-quants.c`): the numbers of a block share
 //! scales, and a row is a whole number of blocks. All bytes are little-endian; none is assumed to be aligned.
 
-use crate::TensorBytes;
+use crate::{TensorBytes, codebook};
 use half::{bf16, f16};
+use millrace_ggml::{GgmlType, K_BLOCK, QUANT_BLOCK};
 
-/// Numbers in one block of a quantised type, but for those that end in K.
-pub const QUANT_BLOCK: usize = 32;
-/// Numbers in one block of those.
-const K_BLOCK: usize = 256;
 /// Numbers that [`TensorView::pieces`] decodes at a time: whole blocks of any type.
 const PIECE_NUMBERS: usize = 32_768;
-
-/// How the numbers of a tensor are stored.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-#[allow(non_camel_case_types)]
-pub enum TensorType {
-    /// IEEE single precision.
-    F32,
-    /// IEEE half precision.
-    F16,
-    /// The upper half of a single.
-    BF16,
-    /// 8-bit signed, `x = d * q`.
-    Q8_0,
-    /// 4-bit, `x = d * (q - 8)`.
-    Q4_0,
-    /// 4-bit, `x = d * q + m`.
-    Q4_1,
-    /// 5-bit, `x = d * (q - 16)`.
-    Q5_0,
-    /// 5-bit, `x = d * q + m`.
-    Q5_1,
-    /// 4-bit, `x = d * s * q - m * t`, with a scale `s` and a minimum `t` for each 32 of a block's 256 numbers.
-    Q4_K,
-    /// The same with 5 bits.
-    Q5_K,
-    /// 6-bit, `x = d * s * (q - 32)`, with a scale `s` for each 16 of a block's 256 numbers.
-    Q6_K,
-}
-
-impl TensorType {
-    /// (numbers, bytes) of the smallest unit that can be read.
-    pub fn block(self) -> (usize, usize) {
-        match self {
-            Self::F32 => (1, 4),
-            Self::F16 | Self::BF16 => (1, 2),
-            Self::Q8_0 => (QUANT_BLOCK, 2 + 32),
-            Self::Q4_0 => (QUANT_BLOCK, 2 + 16),
-            Self::Q4_1 => (QUANT_BLOCK, 2 + 2 + 16),
-            Self::Q5_0 => (QUANT_BLOCK, 2 + 4 + 16),
-            Self::Q5_1 => (QUANT_BLOCK, 2 + 2 + 4 + 16),
-            Self::Q4_K => (K_BLOCK, 2 + 2 + 12 + 128),
-            Self::Q5_K => (K_BLOCK, 2 + 2 + 12 + 32 + 128),
-            Self::Q6_K => (K_BLOCK, 128 + 64 + 16 + 2),
-        }
-    }
-
-    /// Bytes of a tensor of `shape` (rows last), or `None` if that overflows or a row is not whole blocks.
-    pub fn bytes_for(self, shape: &[usize]) -> Option<usize> {
-        let (numbers, bytes) = self.block();
-        let row = shape.last().copied().unwrap_or(1);
-        if row % numbers != 0 {
-            return None;
-        }
-        let total = shape.iter().try_fold(1usize, |product, &side| product.checked_mul(side))?;
-        (total / numbers).checked_mul(bytes)
-    }
-}
 
 /// A tensor in the order of its canonical Hugging Face name: row-major, the last side of `shape` contiguous.
 #[derive(Debug, Clone)]
 pub struct TensorView<'a> {
     /// How `bytes` are to be read.
-    pub dtype: TensorType,
+    pub dtype: GgmlType,
     /// Sides, outermost first: a projection is `[out, in]`.
     pub shape: Vec<usize>,
     /// Exactly `dtype.bytes_for(&shape)` bytes. Borrowed from the mapped file, or owned where rows had to be put in order.
@@ -116,14 +56,23 @@ impl TensorView<'_> {
         out
     }
 
-    /// The blocks of a [`TensorType::Q4_K`] as [`TensorType::Q4_1`]: the same four bits, with scales and minima rounded to half precision.
+    /// The same numbers as [`GgmlType::F32`].
+    pub(crate) fn dequantized(&self) -> TensorView<'static> {
+        let mut bytes = Vec::with_capacity(self.len() * size_of::<f32>());
+        for piece in self.pieces() {
+            bytes.extend(piece.into_iter().flat_map(f32::to_le_bytes));
+        }
+        TensorView { dtype: GgmlType::F32, shape: self.shape.clone(), bytes: bytes.into() }
+    }
+
+    /// The blocks of a [`GgmlType::Q4_K`] as [`GgmlType::Q4_1`]: the same four bits, with scales and minima rounded to half precision.
     ///
     /// # Panics
     /// When it is of another type.
     pub fn as_q4_1(&self) -> Vec<u8> {
-        assert_eq!(self.dtype, TensorType::Q4_K, "only its blocks are made of such bits");
-        let mut out = Vec::with_capacity(self.len() / QUANT_BLOCK * TensorType::Q4_1.block().1);
-        for block in self.bytes.chunks_exact(TensorType::Q4_K.block().1) {
+        assert_eq!(self.dtype, GgmlType::Q4_K, "only its blocks are made of such bits");
+        let mut out = Vec::with_capacity(self.len() / QUANT_BLOCK * GgmlType::Q4_1.block().1);
+        for block in self.bytes.chunks_exact(GgmlType::Q4_K.block().1) {
             for run in 0..K_BLOCK / QUANT_BLOCK {
                 let (scale, min) = scale_and_min(block, run);
                 out.extend([scale, -min].map(f16::from_f32).into_iter().flat_map(f16::to_le_bytes));
@@ -136,24 +85,25 @@ impl TensorView<'_> {
 }
 
 /// Numbers of whole blocks; `out` has room for exactly them. Plain loops over fixed lengths, so that they become vector code.
-fn decode(dtype: TensorType, bytes: &[u8], out: &mut [f32]) {
+fn decode(dtype: GgmlType, bytes: &[u8], out: &mut [f32]) {
     let (numbers, size) = dtype.block();
     let blocks = bytes.chunks_exact(size).zip(out.chunks_exact_mut(numbers));
     match dtype {
-        TensorType::F32 => blocks.for_each(|(b, o)| o[0] = f32::from_le_bytes([b[0], b[1], b[2], b[3]])),
-        TensorType::F16 => blocks.for_each(|(b, o)| o[0] = half_at(b, 0)),
-        TensorType::BF16 => blocks.for_each(|(b, o)| o[0] = bf16::from_le_bytes([b[0], b[1]]).to_f32()),
-        TensorType::Q8_0 => blocks.for_each(|(b, o)| {
+        GgmlType::F32 => blocks.for_each(|(b, o)| o[0] = f32::from_le_bytes([b[0], b[1], b[2], b[3]])),
+        GgmlType::F16 => blocks.for_each(|(b, o)| o[0] = half_at(b, 0)),
+        GgmlType::BF16 => blocks.for_each(|(b, o)| o[0] = bf16::from_le_bytes([b[0], b[1]]).to_f32()),
+        GgmlType::Q8_0 => blocks.for_each(|(b, o)| {
             let scale = half_at(b, 0);
             b[2..].iter().zip(o).for_each(|(&q, x)| *x = f32::from(q as i8) * scale);
         }),
-        TensorType::Q4_0 => blocks.for_each(|(b, o)| decode_q4(half_at(b, 0), 8.0, 0.0, &b[2..], o)),
-        TensorType::Q4_1 => blocks.for_each(|(b, o)| decode_q4(half_at(b, 0), 0.0, half_at(b, 2), &b[4..], o)),
-        TensorType::Q5_0 => blocks.for_each(|(b, o)| decode_q5(half_at(b, 0), 16.0, 0.0, &b[2..], o)),
-        TensorType::Q5_1 => blocks.for_each(|(b, o)| decode_q5(half_at(b, 0), 0.0, half_at(b, 2), &b[4..], o)),
-        TensorType::Q4_K => blocks.for_each(|(b, o)| decode_k(b, &[0; 32], &b[16..], o)),
-        TensorType::Q5_K => blocks.for_each(|(b, o)| decode_k(b, &b[16..48], &b[48..], o)),
-        TensorType::Q6_K => blocks.for_each(|(b, o)| decode_q6(b, o)),
+        GgmlType::Q4_0 => blocks.for_each(|(b, o)| decode_q4(half_at(b, 0), 8.0, 0.0, &b[2..], o)),
+        GgmlType::Q4_1 => blocks.for_each(|(b, o)| decode_q4(half_at(b, 0), 0.0, half_at(b, 2), &b[4..], o)),
+        GgmlType::Q5_0 => blocks.for_each(|(b, o)| decode_q5(half_at(b, 0), 16.0, 0.0, &b[2..], o)),
+        GgmlType::Q5_1 => blocks.for_each(|(b, o)| decode_q5(half_at(b, 0), 0.0, half_at(b, 2), &b[4..], o)),
+        GgmlType::Q4_K => blocks.for_each(|(b, o)| decode_k(b, &[0; 32], &b[16..], o)),
+        GgmlType::Q5_K => blocks.for_each(|(b, o)| decode_k(b, &b[16..48], &b[48..], o)),
+        GgmlType::Q6_K => blocks.for_each(|(b, o)| decode_q6(b, o)),
+        _ => blocks.for_each(|(b, o)| codebook::decode(dtype, b, o)),
     }
 }
 
@@ -225,7 +175,7 @@ fn decode_q6(block: &[u8], out: &mut [f32]) {
 mod tests {
     use super::*;
 
-    fn view(dtype: TensorType, bytes: Vec<u8>) -> TensorView<'static> {
+    fn view(dtype: GgmlType, bytes: Vec<u8>) -> TensorView<'static> {
         let (numbers, size) = dtype.block();
         let shape = vec![bytes.len() / size * numbers];
         TensorView { dtype, shape, bytes: bytes.into() }
@@ -241,7 +191,7 @@ mod tests {
         bytes.extend((0..32).map(|i| (i as i8 - 16) as u8));
         bytes.extend(half(-2.0));
         bytes.extend([0x80; 32]);
-        let x = view(TensorType::Q8_0, bytes).to_f32();
+        let x = view(GgmlType::Q8_0, bytes).to_f32();
         assert_eq!(x.len(), 64);
         assert_eq!((x[0], x[16], x[31]), (-8.0, 0.0, 7.5));
         assert!(x[32..].iter().all(|&v| v == 256.0));
@@ -253,7 +203,7 @@ mod tests {
         bytes.push(0xf0); // first number 0 - 8, seventeenth 15 - 8
         bytes.extend([0x88; 14]);
         bytes.push(0x1a); // sixteenth 10 - 8, last 1 - 8
-        let x = view(TensorType::Q4_0, bytes).to_f32();
+        let x = view(GgmlType::Q4_0, bytes).to_f32();
         assert_eq!((x[0], x[1], x[15], x[16], x[17], x[31]), (-2.0, 0.0, 0.5, 1.75, 0.0, -1.75));
     }
 
@@ -262,7 +212,7 @@ mod tests {
         let mut bytes = half(0.5).to_vec();
         bytes.extend(half(-3.0));
         bytes.extend((0..16u8).map(|i| i | ((15 - i) << 4)));
-        let x = view(TensorType::Q4_1, bytes).to_f32();
+        let x = view(GgmlType::Q4_1, bytes).to_f32();
         for i in 0..16 {
             assert_eq!(x[i], i as f32 * 0.5 - 3.0);
             assert_eq!(x[16 + i], (15 - i) as f32 * 0.5 - 3.0);
@@ -277,8 +227,8 @@ mod tests {
             bits[i / 8] |= (q(i) >> 4) << (i % 8);
             bits[4 + i % 16] |= (q(i) & 15) << (4 * (i / 16));
         }
-        let centred = view(TensorType::Q5_0, [&half(0.5)[..], &bits].concat()).to_f32();
-        let raised = view(TensorType::Q5_1, [&half(0.5)[..], &half(-3.0), &bits].concat()).to_f32();
+        let centred = view(GgmlType::Q5_0, [&half(0.5)[..], &bits].concat()).to_f32();
+        let raised = view(GgmlType::Q5_1, [&half(0.5)[..], &half(-3.0), &bits].concat()).to_f32();
         for i in 0..32 {
             let q = f32::from(q(i));
             assert_eq!((centred[i], raised[i]), ((q - 16.0) * 0.5, q * 0.5 - 3.0), "{i}");
@@ -295,7 +245,7 @@ mod tests {
             packed[run + 4] = mins[run] | (mins[run + 4] >> 4) << 6;
             packed[run + 8] = (scales[run + 4] & 15) | (mins[run + 4] & 15) << 4;
         }
-        for (dtype, levels) in [(TensorType::Q4_K, 16), (TensorType::Q5_K, 32)] {
+        for (dtype, levels) in [(GgmlType::Q4_K, 16), (GgmlType::Q5_K, 32)] {
             let q = |i: usize| (i * 37 % levels) as u8;
             let (mut low, mut fifth) = ([0u8; 128], [0u8; 32]);
             for i in 0..256 {
@@ -309,8 +259,8 @@ mod tests {
                 let want = 0.5 * f32::from(scales[i / 32]) * f32::from(q(i)) - 0.25 * f32::from(mins[i / 32]);
                 assert_eq!(*x, want, "{dtype:?} {i}");
             }
-            if dtype == TensorType::Q4_K {
-                assert_eq!(view(TensorType::Q4_1, tensor.as_q4_1()).to_f32(), x, "halves hold these scales");
+            if dtype == GgmlType::Q4_K {
+                assert_eq!(view(GgmlType::Q4_1, tensor.as_q4_1()).to_f32(), x, "halves hold these scales");
             }
         }
     }
@@ -330,7 +280,7 @@ mod tests {
         }
         let scales: [i8; 16] = std::array::from_fn(|group| 5 - group as i8);
         let bytes = [&low[..], &high, &scales.map(|s| s as u8), &half(0.5)].concat();
-        let x = view(TensorType::Q6_K, bytes).to_f32();
+        let x = view(GgmlType::Q6_K, bytes).to_f32();
         assert_eq!(x.len(), 256);
         for (i, x) in x.iter().enumerate() {
             assert_eq!(*x, 0.5 * f32::from(scales[i / 16]) * (f32::from(q(i)) - 32.0), "{i}");
@@ -339,27 +289,18 @@ mod tests {
 
     #[test]
     fn floats() {
-        let f32s = view(TensorType::F32, [1.5f32, -0.0, 1.003_906_3].iter().flat_map(|x| x.to_le_bytes()).collect());
+        let f32s = view(GgmlType::F32, [1.5f32, -0.0, 1.003_906_3].iter().flat_map(|x| x.to_le_bytes()).collect());
         assert_eq!(f32s.to_f32(), [1.5, 0.0, 1.003_906_3]);
-        assert_eq!(view(TensorType::F16, half(0.1).to_vec()).to_f32(), [f16::from_f32(0.1).to_f32()]);
-        assert_eq!(view(TensorType::BF16, bf16::from_f32(-7.25).to_le_bytes().to_vec()).to_f32(), [-7.25]);
+        assert_eq!(view(GgmlType::F16, half(0.1).to_vec()).to_f32(), [f16::from_f32(0.1).to_f32()]);
+        assert_eq!(view(GgmlType::BF16, bf16::from_f32(-7.25).to_le_bytes().to_vec()).to_f32(), [-7.25]);
     }
 
     #[test]
     fn pieces_of_a_long_tensor_join() {
         let blocks = 2 * PIECE_NUMBERS / QUANT_BLOCK + 3;
         let bytes: Vec<u8> = (0..blocks).flat_map(|i| [half(i as f32).as_slice(), &[1; 32]].concat()).collect();
-        let long = view(TensorType::Q8_0, bytes);
+        let long = view(GgmlType::Q8_0, bytes);
         assert_eq!(long.len(), 32 * blocks);
         assert!(long.converted(<[f32]>::to_vec) == long.to_f32());
-    }
-
-    #[test]
-    fn sizes_refuse_overflow_and_broken_rows() {
-        assert_eq!(TensorType::Q4_1.bytes_for(&[3, 64]), Some(3 * 2 * 20));
-        assert_eq!(TensorType::Q4_1.bytes_for(&[64, 33]), None);
-        assert_eq!(TensorType::F32.bytes_for(&[usize::MAX, 2]), None);
-        assert_eq!(TensorType::F32.bytes_for(&[usize::MAX / 2]), None);
-        assert_eq!(TensorType::F32.bytes_for(&[]), Some(4));
     }
 }

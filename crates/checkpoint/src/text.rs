@@ -18,7 +18,7 @@ use std::sync::{Arc, OnceLock};
 use tokenizers::{Encoding, Token, Tokenizer};
 
 /// Longest text that is tokenized, in bytes: far above any context length that is served.
-pub const TEXT_BYTES_MAX: usize = 32 << 20;
+pub(crate) const TEXT_BYTES_MAX: usize = 32 << 20;
 /// Text with at most this many bytes per token of context usually fits, so it is not counted before it is tokenized.
 const PLAUSIBLE_TOKEN_BYTES: usize = 6;
 /// Text that is counted at a time. The tokenizer needs up to 350 times its input in memory.
@@ -123,7 +123,6 @@ impl TextCodec {
     }
 
     /// The same codec, which keeps the tokens of what it encodes in `scope`.
-    #[doc(hidden)]
     #[must_use]
     pub fn remembering(&self, scope: TokenScope) -> Self {
         Self { scope: Some(scope), ..self.clone() }
@@ -237,19 +236,16 @@ impl TextCodec {
     }
 
     /// A token as the vocabulary spells it, such as `Ġis`.
-    #[doc(hidden)]
     pub fn piece(&self, id: u32) -> Option<String> {
         self.tokenizer.id_to_token(id)
     }
 
     /// The text of the special token with this role, such as `bos_token`.
-    #[doc(hidden)]
     pub fn named_token(&self, role: &str) -> Option<&str> {
         self.chat.tokens.get(role).map(String::as_str)
     }
 
     /// The class that transformers would read the tokenizer with.
-    #[doc(hidden)]
     pub fn class(&self) -> &str {
         self.settings.class.as_deref().unwrap_or("PreTrainedTokenizerFast")
     }
@@ -284,7 +280,7 @@ impl TextCodec {
             self.encode_plainly(stretch, is_escaped)
         };
         let encode = |piece: &str| {
-            millrace_memory::check(encoding_bytes(piece))?;
+            millrace_host::check(encoding_bytes(piece))?;
             let Some(fast) = fast.filter(|_| self.is_escaped(piece)) else { return encode_stretch(piece) };
             let mut ids = Vec::new();
             for stretch in fast.isolate_breaks(piece) {
@@ -313,7 +309,7 @@ impl TextCodec {
 
     /// Without the cache and the fast encoder.
     pub(crate) fn encode_plainly(&self, text: &str, is_escaped: bool) -> Result<Vec<u32>, TextError> {
-        millrace_memory::check(encoding_bytes(text))?;
+        millrace_host::check(encoding_bytes(text))?;
         let encoding = guarded(|| match self.control_tokens().filter(|_| is_escaped) {
             Some(controls) => controls.encode(&self.tokenizer, text),
             None => self.tokenizer.encode_fast(text, false),

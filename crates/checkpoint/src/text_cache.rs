@@ -5,7 +5,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use aho_corasick::{AhoCorasick, MatchKind};
-use millrace_memory::FairCache;
+use millrace_host::FairCache;
 use tokenizers::{AddedToken, NormalizerWrapper, Tokenizer};
 
 /// A shorter piece goes on to the next cut.

@@ -27,7 +27,6 @@ const MARK_CLOSE: char = '\u{fdd1}';
 
 /// How a model takes images.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct Vision {
     /// The encoder's shape.
     pub tower: Tower,
@@ -53,7 +52,6 @@ struct TokenTexts {
 
 /// A vision transformer, and what projects its output into the decoder.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct Tower {
     /// What is around the transformer.
     pub kind: TowerKind,
@@ -79,7 +77,6 @@ pub struct Tower {
 
 /// The towers that are implemented.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub enum TowerKind {
     /// SigLIP, pixel shuffle and a projection: SmolVLM and Idefics 3.
     Idefics3,

@@ -5,11 +5,11 @@
 mod pieces;
 mod slice;
 
-use crate::codebook::Codebook;
 use crate::mapping::MappedFile;
 use crate::quantized::{Layout, QuantizedMatrix};
 use crate::spec::Weight;
-use crate::{CheckpointError, TensorBytes, TensorType, TensorView};
+use crate::{CheckpointError, TensorBytes, TensorView};
+use millrace_ggml::GgmlType;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::ops::Range;
@@ -30,20 +30,23 @@ pub(crate) struct Slot {
     /// Its bytes in that file.
     pub(crate) range: Range<usize>,
     /// `Err`: the file's name of a type that is not read, which matters only where the tensor is needed.
-    pub(crate) dtype: Result<TensorType, String>,
+    pub(crate) dtype: Result<GgmlType, String>,
     pub(crate) shape: Vec<usize>,
     /// In which order its numbers lie.
     pub(crate) order: Order,
     /// Set where several tensors make up a quantised weight. `dtype` and `range` then describe it as if it were dequantised.
     pub(crate) quantized: Option<Arc<Layout>>,
-    /// Set where `range` has blocks of this type. `dtype` is then F32, in which a view gives them.
-    pub(crate) codebook: Option<Codebook>,
 }
 
 impl Slot {
     /// Whether its bytes are GGUF's quantised blocks.
     fn has_blocks(&self) -> bool {
-        self.codebook.is_some() || self.dtype.as_ref().is_ok_and(|dtype| dtype.block().0 > 1)
+        self.dtype.as_ref().is_ok_and(|dtype| dtype.block().0 > 1)
+    }
+
+    /// Its type, if that has a codebook. A view gives such a tensor as F32.
+    pub(crate) fn codebook(&self) -> Option<GgmlType> {
+        self.dtype.as_ref().ok().copied().filter(|dtype| dtype.has_codebook())
     }
 }
 
@@ -129,7 +132,7 @@ impl Weights {
     }
 
     fn quantized_at(&self, slot: &Slot) -> Option<Result<QuantizedMatrix, CheckpointError>> {
-        if slot.codebook.is_some() {
+        if slot.codebook().is_some() {
             return self.mxfp4_at(slot);
         }
         let ordered = |matrix: QuantizedMatrix| match slot.order {
@@ -167,18 +170,16 @@ impl Weights {
             let stored = self.view_at(&Slot { shape: vec![columns, rows], order: Order::Canonical, ..slot.clone() })?;
             let floats: Vec<u8> = stored.to_f32().into_iter().flat_map(f32::to_le_bytes).collect();
             let bytes = transposed(&floats, rows, columns).into();
-            return Some(TensorView { dtype: TensorType::F32, shape: slot.shape.clone(), bytes });
+            return Some(TensorView { dtype: GgmlType::F32, shape: slot.shape.clone(), bytes });
         }
-        let ordered = self.ordered_bytes(slot);
-        let bytes = match slot.codebook {
-            Some(codebook) => codebook.dequantize(&ordered).into(),
-            None => ordered,
-        };
-        let stored = TensorView { dtype, shape: slot.shape.clone(), bytes };
+        let mut stored = TensorView { dtype, shape: slot.shape.clone(), bytes: self.ordered_bytes(slot) };
+        if dtype.has_codebook() {
+            stored = stored.dequantized();
+        }
         if let Order::ZeroCentred | Order::NegatedExp = slot.order {
             let number = |x: f32| if slot.order == Order::ZeroCentred { 1.0 + x } else { (-x).ln() };
             let bytes: Vec<u8> = stored.to_f32().into_iter().flat_map(|x| number(x).to_le_bytes()).collect();
-            return Some(TensorView { dtype: TensorType::F32, shape: stored.shape, bytes: bytes.into() });
+            return Some(TensorView { dtype: GgmlType::F32, shape: stored.shape, bytes: bytes.into() });
         }
         Some(stored)
     }
@@ -217,10 +218,11 @@ impl Weights {
         Some(bytes.as_chunks().0.iter().map(|one| i64::from_le_bytes(*one)).collect())
     }
 
-    pub(crate) fn dtype(&self, name: &str) -> Option<TensorType> {
+    pub(crate) fn dtype(&self, name: &str) -> Option<GgmlType> {
         let slot = self.first_slot(name)?;
-        // Pieces are joined in f32.
-        if slot.has_blocks() && !self.slots.contains_key(name) { Some(TensorType::F32) } else { slot.dtype.as_ref().ok().copied() }
+        let is_joined = slot.has_blocks() && !self.slots.contains_key(name);
+        // Both are given in f32.
+        if is_joined || slot.codebook().is_some() { Some(GgmlType::F32) } else { slot.dtype.as_ref().ok().copied() }
     }
 
     pub(crate) fn names(&self) -> impl Iterator<Item = &str> {

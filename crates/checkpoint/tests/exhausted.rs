@@ -16,7 +16,7 @@ fn exhaust(is_limited: bool) {
     let kib: u64 = status.split_once("VmData:").unwrap().1.split_whitespace().next().unwrap().parse().unwrap();
     setrlimit(Resource::Data, Rlimit { current: is_limited.then_some((kib << 10) + (16 << 20)), maximum: None }).unwrap();
     let deadline = Instant::now() + Duration::from_secs(60);
-    while millrace_memory::check_margin().is_err() != is_limited {
+    while millrace_host::check_margin().is_err() != is_limited {
         assert!(Instant::now() < deadline, "the limit is not seen");
     }
 }

@@ -6,19 +6,18 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use millrace_cluster::cluster::{Answer, Command, PolicyCommand};
 use millrace_control::decisions::Decisions;
 use millrace_control::drive::Request;
 use millrace_control::gateway::Gateway;
 use millrace_control::models::Models;
 use millrace_control::routing::Routing;
 use millrace_control::types::{DEFAULT_TENANT, RequestSpec};
-use millrace_core::cluster::{Answer, Command, PolicyCommand};
-use millrace_core::identity::TenantKey;
-use millrace_core::ids::{ReplicaId, RequestId, TokenId};
-use millrace_core::layout::{KvDtype, KvLayout, KvParts};
-use millrace_core::message::{BlockOp, Delta, Join, Load, ModelIdentity, Role, RoleReport, StepTimes, StoreLoad, TierLoad, Work};
-use millrace_core::sampling::Sampling;
-use millrace_core::version::Version;
+use millrace_types::identity::TenantKey;
+use millrace_types::ids::{ReplicaId, RequestId, TokenId};
+use millrace_types::layout::{KvDtype, KvLayout, KvParts};
+use millrace_types::message::{BlockOp, Delta, Join, Load, ModelIdentity, Role, RoleReport, StepTimes, StoreLoad, TierLoad, Work};
+use millrace_types::sampling::Sampling;
 
 const SYSTEM_TOKENS: TokenId = 1024;
 /// Of the requests that run, and of the timed ones.
@@ -54,15 +53,14 @@ fn cluster(now: Instant, nodes: usize, has_slo: bool) -> Gateway {
     let apply = |command: Command| {
         let mut cluster = gateway.cluster.write();
         let index = cluster.applied() + 1;
-        cluster.apply_entry(index, &millrace_core::cluster::Entry::Command(command))
+        cluster.apply_entry(index, &millrace_cluster::cluster::Entry::Command(command))
     };
     apply(Command::PutTenant { name: DEFAULT_TENANT.into(), key: TenantKey([5; 32]) });
     let set =
         ["slo.ttft_ms", "slo.tpot_ms"].map(|key| (key.into(), has_slo.then_some(if key == "slo.ttft_ms" { 5_000 } else { 20 })));
     apply(Command::Policy(PolicyCommand::SetConfig { if_version: None, set: set.into() }));
     let system = gateway.names_of(DEFAULT_TENANT, &Vec::from_iter(0..SYSTEM_TOKENS)).expect("the tenant exists");
-    let mut tiers = TierLoad::default();
-    tiers.disk = Some(StoreLoad::default());
+    let tiers = TierLoad { disk: Some(StoreLoad::default()), ..TierLoad::default() };
     for number in 0..nodes as u32 {
         let role = if number % 2 == 0 { Role::Prefill } else { Role::Decode };
         let (name, address, slots) = (format!("millrace-{}-{number}", role.as_str()), "127.0.0.1:9".into(), 30_000);
@@ -79,11 +77,10 @@ fn cluster(now: Instant, nodes: usize, has_slo: bool) -> Gateway {
             decode_step_us: 8_000,
             ..Load::default()
         };
-        let link = gateway.nodes.connect(now, &name, 1, Version::MAX, Arc::new(|_| true));
+        let link = gateway.nodes.connect(now, &name, 1, Arc::new(|_| true));
         gateway.nodes.heartbeat(now, &name, link, (node, epoch), load);
         gateway.nodes.reported_tiers(&name, link, tiers.clone());
-        let mut work = Work::default();
-        (work.times, work.sequences) = (StepTimes::linear(7_000, 100, 22), load.running);
+        let mut work = Work { times: StepTimes::linear(7_000, 100, 22), sequences: load.running, ..Work::default() };
         work.backlog_us = work.times.prompt_us(0, load.queued_tokens);
         gateway.nodes.reported_role(&name, link, RoleReport::new(role, 256));
         gateway.nodes.reported_work(now, &name, link, work);

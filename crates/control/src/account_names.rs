@@ -4,7 +4,7 @@
 //! alone, and their tenants keep it, so that they still read all their rows. The tenant's secret tells the two kinds apart: it is in the
 //! same log entry as the tenant, so no failure can leave a new tenant unmarked.
 
-use millrace_core::identity::TenantKey;
+use millrace_types::identity::TenantKey;
 
 /// Ends the secret of a tenant whose rows carry its owner. The other 192 bits are random.
 const MARK: [u8; 8] = *b"ledger-2";

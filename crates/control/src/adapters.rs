@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use millrace_core::cluster::{Node, RegisteredAdapter};
-use millrace_core::ids::NodeId;
-use millrace_core::message::{Adapter, Role};
-use millrace_core::route::{Candidate, NodeView};
+use crate::route::{Candidate, NodeView};
+use millrace_cluster::cluster::{Node, RegisteredAdapter};
+use millrace_types::ids::NodeId;
+use millrace_types::message::{Adapter, Role};
 
 use crate::gateway::Gateway;
 use crate::models::Served;
@@ -22,7 +22,6 @@ const SLACK_TOKENS: u64 = 2048;
 
 /// An adapter that a tenant can ask for.
 #[derive(Clone)]
-#[non_exhaustive]
 pub struct Offered {
     /// Its base model.
     pub served: Arc<Served>,

@@ -2,10 +2,9 @@
 
 use std::time::Instant;
 
-use millrace_core::cluster::{Node, TenantSetting};
-use millrace_core::message::{Role, TOKENS_MAX};
-use millrace_core::route::NoPlace;
-use millrace_core::version::Version;
+use crate::route::NoPlace;
+use millrace_cluster::cluster::TenantSetting;
+use millrace_types::message::TOKENS_MAX;
 
 use crate::failure::FailureReason;
 use crate::gateway::Gateway;
@@ -38,13 +37,11 @@ impl Gateway {
         if spec.delivered.len() >= spec.sampling.max_new as usize {
             return Err(SubmitError::Invalid("every token is delivered already".into()));
         }
-        self.check_protocol(spec)
+        Ok(())
     }
 
-    /// The requests that may be open here. Older replicas take no `request.running_max` above its default, so that stands for as many as
-    /// memory holds.
-    #[doc(hidden)]
-    pub fn running_max(&self, cluster: &millrace_core::cluster::Cluster) -> usize {
+    /// The requests that may be open here. The default of `request.running_max` stands for as many as memory holds.
+    pub fn running_max(&self, cluster: &millrace_cluster::cluster::Cluster) -> usize {
         match cluster.config().running_max() {
             crate::types::REQUESTS_MAX => self.registry.capacity(),
             lowered => lowered,
@@ -93,33 +90,6 @@ impl Gateway {
             request.prospects.has_late_node |= !is_usable && (seen.silent < NODES_WAIT_MAX || is_recovering);
             request.prospects.has_busy_node |= seen.load.running > 0 || seen.load.queued_tokens > 0;
         }
-    }
-
-    /// Refuses a request whose options the model's nodes do not understand yet.
-    pub(crate) fn check_protocol(&self, spec: &RequestSpec) -> Result<(), SubmitError> {
-        let needed = spec.options.min_version();
-        if needed > Version::MIN && !self.speaks(needed) {
-            let options = if needed == Version::V3 {
-                "logprobs, penalties, token masks and structured output"
-            } else {
-                "the request's options"
-            };
-            return Err(SubmitError::NotReady(format!("{options} need protocol {needed}; finish the upgrade first")));
-        }
-        Ok(())
-    }
-
-    /// False while the model has nodes that are linked at an older protocol than `version`, and no decode node that is not.
-    #[must_use]
-    pub fn speaks(&self, version: Version) -> bool {
-        let cluster = self.cluster.read();
-        let usable = self.pool(&cluster).filter(|node| node.state.usable());
-        let (old, new): (Vec<_>, Vec<_>) = usable.partition(|node| self.is_older(node, version));
-        old.is_empty() || new.iter().any(|node| node.role == Role::Decode)
-    }
-
-    pub(crate) fn is_older(&self, node: &Node, version: Version) -> bool {
-        self.nodes.version(&node.name, node.epoch).is_some_and(|linked| linked < version)
     }
 
     /// Judges a new request by its first placement; one that only has to wait for a moment is not an error.

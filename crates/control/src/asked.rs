@@ -4,16 +4,16 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use millrace_core::cluster::Cluster;
-use millrace_core::identity::TenantKey;
-use millrace_core::ids::BlockHash;
-use millrace_core::top::Top;
+use millrace_cluster::cluster::Cluster;
+use millrace_types::identity::TenantKey;
+use millrace_types::ids::BlockHash;
+use millrace_types::top::Top;
 use parking_lot::Mutex;
 
 /// Prefixes that are kept.
 const PREFIXES_MAX: usize = 4096;
 /// Counts halve in this time.
-pub const HALF_LIFE: Duration = Duration::from_secs(300);
+pub(crate) const HALF_LIFE: Duration = Duration::from_secs(300);
 /// A prefix that nearly always goes on to one longer one says nothing that the longer one does not: share in percent.
 const SAME_PERCENT: u64 = 90;
 
@@ -130,14 +130,14 @@ mod tests {
         for prompt in 1..=20 {
             // four blocks in common, four of its own
             let names: Vec<_> = (0..8).map(|block| name(if block < 4 { 0 } else { prompt }, block)).collect();
-            asked.count(now, "acme", &names);
+            asked.add(now, "acme", None, &names);
         }
-        (0..10).for_each(|_| asked.count(now, "default", &[name(99, 0)]));
+        (0..10).for_each(|_| asked.add(now, "default", None, &[name(99, 0)]));
         let ranked = asked.ranked(2);
         let shared = Asked { name: name(0, 3), tenant: "acme".into(), blocks: 4, count: 20, error: 0 };
         let short = Asked { name: name(99, 0), tenant: "default".into(), blocks: 1, count: 10, error: 0 };
         assert_eq!(ranked, [shared, short]);
-        asked.count(now + HALF_LIFE, "default", &[]);
+        asked.add(now + HALF_LIFE, "default", None, &[]);
         assert_eq!(asked.ranked(9).iter().map(|asked| asked.count).collect::<Vec<_>>(), [10, 5]);
     }
 }

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use millrace_core::cluster::MemberChange;
-use millrace_core::ids::ReplicaId;
+use millrace_cluster::cluster::MemberChange;
+use millrace_types::ids::ReplicaId;
 use serde::{Deserialize, Serialize};
 
 /// What a peer answers to a replica without a log.

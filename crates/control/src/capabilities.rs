@@ -1,13 +1,13 @@
 //! Which nodes of a model can serve a request. They may differ in vision, adapter rank and context length.
 //!
-//! A node that reports no capabilities is of an older release, and counts as able to serve everything.
+//! A node that has not reported its capabilities yet counts as able to serve everything.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use millrace_core::cluster::{Cluster, Node};
-use millrace_core::ids::NodeId;
-use millrace_core::message::{Adapter, NodeDetails};
+use millrace_cluster::cluster::{Cluster, Node};
+use millrace_types::ids::NodeId;
+use millrace_types::message::{Adapter, NodeDetails};
 
 use crate::gateway::Gateway;
 use crate::place::Filter;

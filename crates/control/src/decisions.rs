@@ -2,23 +2,22 @@
 
 use std::collections::VecDeque;
 
-use millrace_core::ids::{AttemptId, RequestId};
-use millrace_core::route::hot::Hot;
-use millrace_core::route::policy::Fallback;
-use millrace_core::route::{Decision, NoPlace};
+use crate::route::hot::Hot;
+use crate::route::policy::Fallback;
+use crate::route::{Decision, NoPlace};
+use millrace_admin::routes::Observed;
+use millrace_types::ids::{AttemptId, RequestId};
 use parking_lot::Mutex;
-use serde::Serialize;
 
-/// Decisions that are kept: some 4 MiB, since each holds at most [`millrace_core::route::ALTERNATIVES_MAX`] other plans. At the
+/// Decisions that are kept: some 4 MiB, since each holds at most [`crate::route::ALTERNATIVES_MAX`] other plans. At the
 /// bound the oldest is forgotten, whether or not its request has ended.
-pub const DECISIONS_MAX: usize = 4096;
+pub(crate) const DECISIONS_MAX: usize = 4096;
 
 /// Names a decision of this process, ascending.
 pub type DecisionNo = u64;
 
 /// A decision in the ring.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Entry {
     /// The served model.
     pub model: String,
@@ -30,7 +29,6 @@ pub struct Entry {
 
 /// Selects decisions. The default selects all.
 #[derive(Clone, Copy, Debug, Default)]
-#[non_exhaustive]
 pub struct Filter<'a> {
     /// Of this model.
     pub model: Option<&'a str>,
@@ -65,43 +63,6 @@ pub struct Record {
     pub observed: Observed,
 }
 
-/// What became of an attempt.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Observed {
-    /// How it ended; `None` while it runs.
-    pub outcome: Option<Outcome>,
-    /// Leading tokens that the node that computed the prompt found cached.
-    pub cached_tokens: Option<u32>,
-    /// From the ticket's arrival there to its first step, microseconds.
-    pub queue_us: Option<u64>,
-    /// From the first step to the first token, microseconds.
-    pub compute_us: Option<u64>,
-    /// From the decision to the first token as seen here, microseconds.
-    pub ttft_us: Option<u64>,
-    /// Blocks that the decode node had.
-    pub had_blocks: Option<u32>,
-    /// The part of the hand-over that compute did not hide, microseconds.
-    pub exposed_us: Option<u64>,
-    /// Mean time between the tokens after the second, microseconds.
-    pub tpot_us: Option<u64>,
-    /// Tokens that came.
-    pub tokens: u32,
-}
-
-/// How an attempt ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Outcome {
-    /// With its last token.
-    Done,
-    /// A node gave up on it.
-    Failed,
-    /// A node of it was lost or too slow: another attempt took over.
-    Moved,
-    /// The client left, or the gateway gave up.
-    Dropped,
-}
-
 /// The ring.
 #[derive(Debug)]
 pub struct Decisions {
@@ -123,7 +84,6 @@ struct Ring {
 }
 
 /// What a decision was about.
-#[doc(hidden)]
 pub struct Question {
     pub model: String,
     pub attempt: AttemptId,
@@ -183,6 +143,8 @@ impl Decisions {
 
 #[cfg(test)]
 mod tests {
+    use millrace_admin::routes::Outcome;
+
     use super::*;
 
     fn asked(request: u128) -> Question {
@@ -196,19 +158,28 @@ mod tests {
         }
     }
 
+    fn records(decisions: &Decisions, filter: Filter, limit: usize) -> Vec<Record> {
+        decisions.find(&filter, limit).into_iter().map(|entry| entry.record).collect()
+    }
+
+    fn of_request(id: u128) -> Filter<'static> {
+        Filter { request: Some(RequestId(id)), ..Filter::default() }
+    }
+
     #[test]
     fn the_ring_forgets_the_oldest_and_learns_of_the_rest() {
         let decisions = Decisions::default();
         for request in 0..DECISIONS_MAX as u128 + 5 {
-            decisions.add(&asked(request), Err(NoPlace::NoNodes));
+            decisions.record(&asked(request), Err(NoPlace::NoNodes), None);
         }
-        let all = decisions.list(0, usize::MAX, None);
+        let all = records(&decisions, Filter::default(), usize::MAX);
         assert_eq!((all.len(), all[0].no), (DECISIONS_MAX, 6));
         let done = Observed { outcome: Some(Outcome::Done), ..Observed::default() };
         decisions.learned(3, done); // forgotten already
         decisions.learned(9, done);
         decisions.learned(u64::MAX, done); // never made
-        let ended: Vec<_> = decisions.list(0, usize::MAX, None).iter().filter(|r| r.observed == done).map(|r| r.no).collect();
+        let ended: Vec<_> =
+            records(&decisions, Filter::default(), usize::MAX).iter().filter(|r| r.observed == done).map(|r| r.no).collect();
         assert_eq!(ended, [9]);
     }
 
@@ -216,17 +187,17 @@ mod tests {
     fn what_is_listed_can_be_narrowed() {
         let decisions = Decisions::default();
         for request in 0..10 {
-            decisions.add(&asked(request % 2), Err(NoPlace::NoNodes));
+            decisions.record(&asked(request % 2), Err(NoPlace::NoNodes), None);
         }
-        assert_eq!(decisions.list(0, 3, None).iter().map(|r| r.no).collect::<Vec<_>>(), [8, 9, 10]);
-        assert_eq!(decisions.list(0, 2, Some(RequestId(0))).iter().map(|r| r.no).collect::<Vec<_>>(), [7, 9]);
-        assert_eq!(decisions.list(0, 99, Some(RequestId(99))).len(), 10);
-        assert_eq!(decisions.list(u64::MAX, 9, None).len(), 0);
+        assert_eq!(records(&decisions, Filter::default(), 3).iter().map(|r| r.no).collect::<Vec<_>>(), [8, 9, 10]);
+        assert_eq!(records(&decisions, of_request(0), 2).iter().map(|r| r.no).collect::<Vec<_>>(), [7, 9]);
+        assert_eq!(records(&decisions, of_request(99), 99).len(), 10);
+        assert_eq!(records(&decisions, Filter { since_ms: u64::MAX, ..Filter::default() }, 9).len(), 0);
     }
 
     #[test]
     fn a_record_has_the_size_that_the_bound_assumes() {
-        use millrace_core::route::{ALTERNATIVES_MAX, Alternative};
+        use crate::route::{ALTERNATIVES_MAX, Alternative};
         let bytes = size_of::<Entry>() + ALTERNATIVES_MAX * size_of::<Alternative>();
         assert!(bytes * DECISIONS_MAX <= 4 << 20, "{bytes} bytes a record");
     }

@@ -8,9 +8,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use millrace_core::cluster::{Answer, Cluster, Command, DELTAS_OPS_MAX, DeltaVerdict, DigestVerdict, NODES_MAX, SnapshotVerdict};
-use millrace_core::ids::{Epoch, NodeId};
-use millrace_core::message::{CacheDigest, Delta, Message, SnapshotPage};
+use millrace_cluster::cluster::{Answer, Cluster, Command, DELTAS_OPS_MAX, DeltaVerdict, DigestVerdict, SnapshotVerdict};
+use millrace_types::ids::{Epoch, NodeId};
+use millrace_types::limits::NODES_MAX;
+use millrace_types::message::{CacheDigest, Delta, Frame, SnapshotPage};
 use tracing::{debug, info, warn};
 
 use crate::nodes::Outbox;
@@ -23,11 +24,11 @@ pub const FOLD_WAIT: Duration = Duration::from_millis(10);
 /// Block operations in one batch: some 20 bytes each, so that an entry stays below raft's 1 MiB.
 pub const BATCH_OPS_MAX: usize = DELTAS_OPS_MAX / 2;
 /// Deltas in one batch.
-pub const BATCH_DELTAS_MAX: usize = 1024;
+pub(crate) const BATCH_DELTAS_MAX: usize = 1024;
 /// Reports that wait; a further one is dropped.
 pub const REPORTS_MAX: usize = 4096;
 /// Pause before a batch that was not committed is proposed again.
-pub const RETRY_PAUSE: Duration = Duration::from_millis(200);
+pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// What a node says about its cache.
 #[derive(Clone, Debug, PartialEq)]
@@ -43,7 +44,7 @@ pub enum Report {
 impl Report {
     /// Whether it is a digest that agrees with the index, or that deltas have overtaken. The log would do nothing about it.
     #[must_use]
-    pub fn is_confirmed(&self, cluster: &Cluster) -> bool {
+    pub(crate) fn is_confirmed(&self, cluster: &Cluster) -> bool {
         let Self::Digest(said) = self else { return false };
         let tally = cluster.current(said.node, said.epoch).and_then(|_| cluster.holders().tally(said.node));
         tally.is_some_and(|own| said.seq < own.seq || (said.seq, said.blocks, said.digest) == (own.seq, own.blocks, own.digest))
@@ -85,7 +86,7 @@ pub struct Batch {
 }
 
 /// Drops the digests that this replica's index confirms. An idle cluster thus commits no reports.
-pub fn drop_confirmed(queue: &mut VecDeque<Reported>, cluster: &Cluster) {
+pub(crate) fn drop_confirmed(queue: &mut VecDeque<Reported>, cluster: &Cluster) {
     queue.retain(|reported| !reported.report.is_confirmed(cluster));
 }
 
@@ -157,7 +158,7 @@ fn next_page(queue: &mut VecDeque<Reported>) -> Option<Batch> {
 
 /// Sends each node of a committed batch its own verdict.
 pub fn tell(answer: &Answer, waiting: &[(Epoch, Outbox)]) {
-    let replies: Vec<Option<Message>> = match answer {
+    let replies: Vec<Option<Frame>> = match answer {
         Answer::Deltas(verdicts) if verdicts.len() == waiting.len() => {
             verdicts.iter().zip(waiting).map(|((node, verdict), (epoch, _))| delta_reply(*node, *epoch, *verdict)).collect()
         }
@@ -175,53 +176,53 @@ pub fn tell(answer: &Answer, waiting: &[(Epoch, Outbox)]) {
     }
 }
 
-fn delta_reply(node: NodeId, epoch: Epoch, verdict: DeltaVerdict) -> Option<Message> {
+fn delta_reply(node: NodeId, epoch: Epoch, verdict: DeltaVerdict) -> Option<Frame> {
     match verdict {
-        DeltaVerdict::Applied { seq } | DeltaVerdict::AlreadyApplied { seq } => Some(Message::DeltaApplied { epoch, seq }),
+        DeltaVerdict::Applied { seq } | DeltaVerdict::AlreadyApplied { seq } => Some(Frame::DeltaApplied { epoch, seq }),
         DeltaVerdict::Gap { last_seq } => {
             debug!(target: LOG, %node, last_seq, "cache index has a gap; asking for a snapshot");
-            Some(Message::WantSnapshot { epoch })
+            Some(Frame::WantSnapshot { epoch })
         }
         DeltaVerdict::StaleEpoch => Some(must_join_again(epoch)),
     }
 }
 
-fn digest_reply(epoch: Epoch, verdict: DigestVerdict) -> Option<Message> {
+fn digest_reply(epoch: Epoch, verdict: DigestVerdict) -> Option<Frame> {
     match verdict {
         DigestVerdict::Same | DigestVerdict::Skipped => None,
         DigestVerdict::Drifted => {
             warn!(target: LOG, %epoch, "a node's cache and the index differ; asking for a snapshot");
-            Some(Message::WantSnapshot { epoch })
+            Some(Frame::WantSnapshot { epoch })
         }
         DigestVerdict::Lacking => {
             info!(target: LOG, %epoch, "the KV index has capacity again for a node's blocks; asking for a snapshot");
-            Some(Message::WantSnapshot { epoch })
+            Some(Frame::WantSnapshot { epoch })
         }
         DigestVerdict::StaleEpoch => Some(must_join_again(epoch)),
     }
 }
 
-fn page_reply(epoch: Epoch, verdict: SnapshotVerdict) -> Option<Message> {
+fn page_reply(epoch: Epoch, verdict: SnapshotVerdict) -> Option<Frame> {
     match verdict {
         SnapshotVerdict::Wanted { .. } => None,
-        SnapshotVerdict::Applied { seq } => Some(Message::DeltaApplied { epoch, seq }),
-        SnapshotVerdict::Restart => Some(Message::WantSnapshot { epoch }),
+        SnapshotVerdict::Applied { seq } => Some(Frame::DeltaApplied { epoch, seq }),
+        SnapshotVerdict::Restart => Some(Frame::WantSnapshot { epoch }),
         SnapshotVerdict::StaleEpoch => Some(must_join_again(epoch)),
     }
 }
 
 /// Tells a node that its incarnation does not count any more.
 #[must_use]
-pub fn must_join_again(epoch: Epoch) -> Message {
-    Message::JoinRefused { reason: format!("epoch {epoch} is not current: join again"), retry: true }
+pub(crate) fn must_join_again(epoch: Epoch) -> Frame {
+    Frame::JoinRefused { reason: format!("epoch {epoch} is not current: join again"), retry: true }
 }
 
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
 
-    use millrace_core::ids::BlockHash;
-    use millrace_core::message::BlockOp;
+    use millrace_types::ids::BlockHash;
+    use millrace_types::message::BlockOp;
     use parking_lot::Mutex;
 
     use super::*;
@@ -313,7 +314,7 @@ mod tests {
             .collect();
         let verdicts = [DeltaVerdict::Applied { seq: 3 }, DeltaVerdict::Gap { last_seq: 1 }, DeltaVerdict::StaleEpoch];
         tell(&Answer::Deltas(verdicts.map(|v| (NodeId(1), v)).to_vec()), &waiting);
-        let want = [Message::DeltaApplied { epoch: EPOCH, seq: 3 }, Message::WantSnapshot { epoch: EPOCH }, must_join_again(EPOCH)];
+        let want = [Frame::DeltaApplied { epoch: EPOCH, seq: 3 }, Frame::WantSnapshot { epoch: EPOCH }, must_join_again(EPOCH)];
         assert_eq!(*said.lock(), want);
     }
 }

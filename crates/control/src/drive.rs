@@ -24,8 +24,8 @@ mod stepped;
 mod tests;
 mod timers;
 
-use millrace_core::cluster::{Answer, Command};
-use millrace_core::identity::TenantKey;
+use millrace_cluster::cluster::{Answer, Command};
+use millrace_types::identity::TenantKey;
 
 pub use duties::{Duties, DutiesInput, DutiesOutput, DutiesSetup, LogStatus};
 pub use in_memory::InMemory;

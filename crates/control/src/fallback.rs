@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use millrace_core::cluster::Node;
-use millrace_core::message::Role;
-use millrace_core::route::policy::Fallback;
+use crate::route::policy::Fallback;
+use millrace_cluster::cluster::Node;
+use millrace_types::message::Role;
 
 use crate::gateway::Gateway;
-use crate::place::LOG;
+use crate::log_targets;
 
 /// How long new requests wait for an expected node. It counts from the first of them, so a node that never comes delays requests once.
 const NODE_WAIT_MAX: Duration = Duration::from_secs(3);
@@ -17,7 +17,6 @@ const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The fallbacks of one model on this gateway.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Fallbacks {
     /// Attempts by reason, since the start.
     pub counts: BTreeMap<Fallback, u64>,
@@ -67,7 +66,7 @@ impl Gateway {
         if fallbacks.count(now, reason) {
             let total: u64 = fallbacks.counts.values().sum();
             drop(fallbacks);
-            tracing::warn!(target: LOG, model = self.model.name, total, "--route split: requests run aggregated, because {reason}");
+            tracing::warn!(target: log_targets::PLACE, model = self.model.name, total, "--route split: requests run aggregated, because {reason}");
         }
     }
 }

@@ -1,15 +1,15 @@
 //! Which nodes the leader takes off the node list: those that left, those that died and were replaced, and those long dead.
 //!
 //! An orchestrator gives each replacement a new name, so without this rule every rollout would lengthen the list, and one lost pod would
-//! leave the cluster degraded for ever. It proposes the command of `millctl nodes forget`, which every release applies, and which the log
+//! leave the cluster degraded for ever. It proposes the command of `millctl nodes forget`, which the log
 //! refuses for a node that is back. Nothing is lost with the name: the KV index drops a node's blocks when its lease ends, and a node that
 //! returns joins with a new number and epoch and publishes its disk again. A cordon must outlive its process, so a cordoned node stays.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use millrace_core::cluster::{Cluster, Command, LEASE_US, Node, NodeState};
-use millrace_core::ids::{Epoch, NodeId};
+use millrace_cluster::cluster::{Cluster, Command, LEASE_US, Node, NodeState};
+use millrace_types::ids::{Epoch, NodeId};
 use tracing::info;
 
 use crate::SharedCluster;

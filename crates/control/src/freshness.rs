@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use millrace_core::planted::{OperationBug, planted_operation};
+use millrace_types::planted::{Bug, planted};
 
 /// The longest that a replica which hears the leader can miss a change and still take requests.
 pub const STALE_MAX: Duration = Duration::from_secs(5);
@@ -69,7 +69,7 @@ impl Freshness {
     /// There is no leader, or it has not answered in time.
     pub fn unanswered(&mut self, now: Instant, has_leader: bool) {
         self.next_question = now + RETRY_INTERVAL;
-        if has_leader && planted_operation(OperationBug::UnconfirmedRefused) {
+        if has_leader && planted(Bug::UnconfirmedRefused) {
             self.unanswered_since = None;
             return;
         }
@@ -82,7 +82,7 @@ impl Freshness {
 
     /// Takes the replica's applied index. `is_counted` says that it votes, or need not.
     pub fn applied(&mut self, index: u64, is_counted: bool) {
-        let is_applied = |(_, awaited): &mut (Instant, u64)| *awaited <= index || planted_operation(OperationBug::LagIgnored);
+        let is_applied = |(_, awaited): &mut (Instant, u64)| *awaited <= index || planted(Bug::LagIgnored);
         while let Some((asked, _)) = self.awaited.pop_front_if(is_applied) {
             self.valid = (Standing::Fresh, asked + STALE_MAX);
             self.has_caught_up |= is_counted;

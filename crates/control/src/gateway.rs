@@ -5,9 +5,9 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use millrace_core::identity::Fingerprint;
-use millrace_core::ids::{NodeId, ReplicaId, RequestId};
-use millrace_core::message::{FailKind, ModelIdentity};
+use millrace_types::identity::Fingerprint;
+use millrace_types::ids::{NodeId, ReplicaId, RequestId};
+use millrace_types::message::{FailKind, ModelIdentity};
 
 use crate::SharedCluster;
 use crate::models::{Models, Served};
@@ -60,7 +60,9 @@ impl Gateway {
             self.routing.queues.token(now, &scored.token);
         }
         match event {
-            NodeEvent::Failed(failed) if failed.kind == FailKind::PeerLost => self.note_peer_lost(now, failed),
+            NodeEvent::Failed(failed) if matches!(failed.kind, FailKind::PeerLost | FailKind::FetchFailed) => {
+                self.note_peer_lost(now, failed)
+            }
             NodeEvent::Transferred(stats) => self.note_transfer(now, from, &stats.node),
             _ => {}
         }

@@ -8,10 +8,10 @@ mod tests;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use millrace_core::identity::{Chain, Owner};
-use millrace_core::ids::{BlockHash, TokenId};
-use millrace_core::message::{PromptImage, PromptImages};
-use millrace_memory::FairCache;
+use millrace_host::FairCache;
+use millrace_types::identity::{Chain, Owner};
+use millrace_types::ids::{BlockHash, TokenId};
+use millrace_types::message::{PromptImage, PromptImages};
 
 /// A hit costs one block hash for so many blocks. The blocks after a prompt's last whole segment are always hashed.
 const SEGMENT_BLOCKS: usize = 64;
@@ -114,9 +114,7 @@ impl HashCache {
 fn images_of(spans: &[Span]) -> PromptImages {
     let mut images = PromptImages::default();
     for (start, digest) in spans {
-        let mut image = PromptImage::default();
-        image.digest = *digest;
-        image.spans = vec![*start];
+        let image = PromptImage { digest: *digest, spans: vec![*start], ..PromptImage::default() };
         images.images.push(image);
     }
     images

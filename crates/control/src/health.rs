@@ -2,9 +2,9 @@
 
 use std::time::Instant;
 
-use millrace_core::cluster::{Cluster, Node};
-use millrace_core::message::{Load, NodeDetails, RECENT_STEPS_MAX, RecentStep, Work};
-use serde::{Deserialize, Serialize};
+use millrace_admin::health::Trouble;
+use millrace_cluster::cluster::{Cluster, Node};
+use millrace_types::message::{Load, NodeDetails, RECENT_STEPS_MAX, RecentStep, Work};
 
 use crate::gateway::Gateway;
 
@@ -24,26 +24,6 @@ const SCALE_MAX: f64 = 2.0;
 /// Less context and fewer pairs than these add nothing to a step.
 const FREE_CONTEXT_TOKENS: u64 = 1 << 10;
 const FREE_PAIRS: u64 = 1 << 18;
-
-/// Something that an operator should look at.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "kind", rename_all = "snake_case")]
-#[non_exhaustive]
-#[allow(missing_docs, reason = "the fields' names say it")]
-pub enum Trouble {
-    /// A step has made no progress for far longer than it should take.
-    EngineStalled { node: String, seconds: u32 },
-    /// A decode step, or a thousand prompt tokens, take many times as long as on similar nodes.
-    EngineSlow { node: String, phase: String, took_us: u64, expected_us: u64 },
-    /// Its KV transfers to several sound nodes fail.
-    CannotSend { node: String, receivers: Vec<String> },
-    /// The fastest node would miss `setting` with nothing else to do.
-    SloUnmeetable { model: String, setting: String, limit_us: u64, least_us: u64 },
-    /// Recent requests waited for KV from other nodes for this share of their time, and this long on average.
-    LinkBound { model: String, percent: u32, wait_us: u64 },
-    /// Recent requests waited likewise for KV from disks or shared storage.
-    StorageBound { model: String, percent: u32, wait_us: u64 },
-}
 
 /// What a usable node has reported.
 struct Report<'a> {

@@ -24,7 +24,7 @@ mod trace;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use millrace_memory::FairCache;
+use millrace_host::FairCache;
 
 pub use self::advice::{Action, Fault, Findings, Remedy};
 pub use self::cause::{Cause, Explanation, Place, Reason, Span};
@@ -35,10 +35,9 @@ pub use self::curve::{Curve, Reuses};
 pub use self::explain::{Found, Start};
 pub use self::forecast::{BlockSize, Capacity, Doubt, Forecast, NodeCapacity};
 use self::losses::{Losses, Operations};
-pub use self::summary::{Holding, Outline, Summary, Survey, TRACE_BLOCK_TOKENS};
+pub use self::summary::{Holding, Summary, Survey, TRACE_BLOCK_TOKENS};
 pub use self::tally::{ChangeCount, Tally};
 pub use self::timeline::Timeline;
-pub use self::trace::BlockRun;
 
 const MARKS_BYTES_MAX: usize = 64 << 20;
 const SUMMARIES_BYTES_MAX: usize = 48 << 20;

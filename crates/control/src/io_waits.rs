@@ -2,10 +2,10 @@
 
 use std::time::Instant;
 
-use millrace_core::message::LoadWaits;
+use millrace_admin::health::Trouble;
+use millrace_types::message::LoadWaits;
 
 use crate::gateway::Gateway;
-use crate::health::Trouble;
 use crate::types::Timings;
 
 /// The time constant of the sums.

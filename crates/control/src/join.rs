@@ -5,16 +5,13 @@
 
 use std::time::Instant;
 
-use millrace_core::cluster::{Answer, Command};
-use millrace_core::message::{Join, Message, Role};
+use millrace_cluster::cluster::{Answer, Command};
+use millrace_types::message::{Frame, Join, Role};
 
 use crate::SharedCluster;
 use crate::gateway::Gateway;
 use crate::models::Offer;
 use crate::nodes::Nodes;
-
-const NEEDS_VERSION_3: &str =
-    "a second model needs cluster version 3: start or upgrade all coordinators, without MILLRACE_PROTOCOL_MAX";
 
 /// What the node's link proved.
 #[derive(Clone, Debug)]
@@ -39,26 +36,26 @@ pub fn check(who: &Identity, join: &Join) -> Result<(), String> {
 }
 
 /// The refusal that a node gets before the log is asked; `None` when its join may be proposed.
-pub fn refusal(gateway: &Gateway, now: Instant, who: &Identity, join: &Join) -> Option<Message> {
+pub fn refusal(gateway: &Gateway, now: Instant, who: &Identity, join: &Join) -> Option<Frame> {
     if let Err(reason) = check(who, join) {
-        return Some(Message::JoinRefused { reason, retry: false });
+        return Some(Frame::JoinRefused { reason, retry: false });
     }
     if let Some(refusal) = model_refusal(gateway, join) {
         return Some(refusal);
     }
-    name_is_held(&gateway.nodes, &gateway.cluster, now, join).map(|reason| Message::JoinRefused { reason, retry: true })
+    name_is_held(&gateway.nodes, &gateway.cluster, now, join).map(|reason| Frame::JoinRefused { reason, retry: true })
 }
 
-fn model_refusal(gateway: &Gateway, join: &Join) -> Option<Message> {
+fn model_refusal(gateway: &Gateway, join: &Join) -> Option<Frame> {
     let (models, config) = (&gateway.models, gateway.nodes.config(&join.name, join.instance));
     let offer = offer_of(gateway, join);
-    let Some(served) = models.accepting(&offer) else {
-        // A new model's nodes often start just before the first coordinator that serves it.
-        let retry = models.named(&join.model.name).is_none();
-        return Some(Message::JoinRefused { reason: models.mismatch(&join.model, &offer, config), retry });
-    };
-    let allowed = served.name() == models.first().name() || gateway.cluster.read().allows_several_models();
-    (!allowed).then(|| Message::NotNow(NEEDS_VERSION_3.into()))
+    if models.accepting(&offer).is_some() {
+        return None;
+    }
+
+    // A new model's nodes often start just before the first coordinator that serves it.
+    let retry = models.named(&join.model.name).is_none();
+    Some(Frame::JoinRefused { reason: models.mismatch(&join.model, &offer, config), retry })
 }
 
 fn offer_of(gateway: &Gateway, join: &Join) -> Offer {
@@ -75,10 +72,10 @@ pub fn unserved(gateway: &Gateway, join: &Join) -> Option<Offer> {
 
 /// A refusal for the model stands only when every other replica agrees; `None` is one that did not answer. Otherwise the node keeps
 /// asking the replicas in turn.
-pub fn defer(refusal: Message, others_accept: &[Option<bool>]) -> Message {
+pub fn defer(refusal: Frame, others_accept: &[Option<bool>]) -> Frame {
     match refusal {
-        Message::JoinRefused { reason, .. } if others_accept.iter().any(|accepts| *accepts != Some(false)) => {
-            Message::NotNow(format!("{reason} (waiting: another coordinator may serve it)"))
+        Frame::JoinRefused { reason, .. } if others_accept.iter().any(|accepts| *accepts != Some(false)) => {
+            Frame::NotNow(format!("{reason} (waiting: another coordinator may serve it)"))
         }
         refusal => refusal,
     }
@@ -101,14 +98,13 @@ fn name_is_held(nodes: &Nodes, cluster: &SharedCluster, now: Instant, join: &Joi
 }
 
 /// The reply to a proposed join, from the log's answer or the reason that there is none.
-pub fn told(answer: Result<Answer, String>) -> Message {
+pub fn told(answer: Result<Answer, String>) -> Frame {
     match answer {
-        Ok(Answer::Joined { node, epoch }) => Message::Joined { node, epoch },
-        Ok(answer) if answer.refuses_second_model() => Message::NotNow(NEEDS_VERSION_3.into()),
-        Ok(Answer::Refused(reason)) => Message::JoinRefused { reason, retry: false },
-        Ok(Answer::Held(reason)) => Message::JoinRefused { reason, retry: true },
-        Ok(other) => Message::NotNow(format!("unexpected response {other:?}")),
-        Err(error) => Message::NotNow(error),
+        Ok(Answer::Joined { node, epoch }) => Frame::Joined { node, epoch },
+        Ok(Answer::Refused(reason)) => Frame::JoinRefused { reason, retry: false },
+        Ok(Answer::Held(reason)) => Frame::JoinRefused { reason, retry: true },
+        Ok(other) => Frame::NotNow(format!("unexpected response {other:?}")),
+        Err(error) => Frame::NotNow(error),
     }
 }
 
@@ -116,9 +112,9 @@ pub fn told(answer: Result<Answer, String>) -> Message {
 mod tests {
     use std::sync::Arc;
 
-    use millrace_core::ids::{Epoch, NodeId};
-    use millrace_core::layout::{KvDtype, KvLayout, KvParts};
-    use millrace_core::message::ModelIdentity;
+    use millrace_types::ids::{Epoch, NodeId};
+    use millrace_types::layout::{KvDtype, KvLayout, KvParts};
+    use millrace_types::message::ModelIdentity;
     use parking_lot::RwLock;
 
     use super::*;
@@ -160,8 +156,10 @@ mod tests {
     fn a_live_process_keeps_its_name() {
         let (nodes, now) = (Nodes::default(), Instant::now());
         let cluster: SharedCluster = Arc::new(RwLock::default());
-        let Answer::Joined { node, epoch } = cluster.write().apply(1, &Command::Join(asks(1))) else { panic!("joined") };
-        let link = nodes.attach(now, "prefill-0", 1, Arc::new(|_| true));
+        let Answer::Joined { node, epoch } = cluster.write().apply_entry(1, &Command::Join(asks(1)).into()) else {
+            panic!("joined")
+        };
+        let link = nodes.connect(now, "prefill-0", 1, Arc::new(|_| true));
         nodes.joined("prefill-0", link, (node, epoch));
         let reason = name_is_held(&nodes, &cluster, now, &asks(2)).unwrap();
         assert_eq!(reason, "identity prefill-0 is held by a live process (pid 77)");
@@ -172,10 +170,10 @@ mod tests {
     #[test]
     fn only_the_log_refuses_for_good() {
         let (node, epoch) = (NodeId(1), Epoch(2));
-        assert_eq!(told(Ok(Answer::Joined { node, epoch })), Message::Joined { node, epoch });
-        assert!(matches!(told(Ok(Answer::Refused("no".into()))), Message::JoinRefused { retry: false, .. }));
-        assert!(matches!(told(Ok(Answer::Held("it lives".into()))), Message::JoinRefused { retry: true, .. }));
+        assert_eq!(told(Ok(Answer::Joined { node, epoch })), Frame::Joined { node, epoch });
+        assert!(matches!(told(Ok(Answer::Refused("no".into()))), Frame::JoinRefused { retry: false, .. }));
+        assert!(matches!(told(Ok(Answer::Held("it lives".into()))), Frame::JoinRefused { retry: true, .. }));
         let later = told(Err("there is no leader now".into()));
-        assert_eq!(later, Message::NotNow("there is no leader now".into()), "and the node waits for one");
+        assert_eq!(later, Frame::NotNow("there is no leader now".into()), "and the node waits for one");
     }
 }

@@ -1,12 +1,13 @@
 //! Node leases: which ones the leader renews and by how much log time advances, and which ones any replica renews in its place.
 //!
-//! The caller proposes each [`Renewal`] and waits for the answer before it asks again. Expiry is decided in `millrace_core::cluster`.
+//! The caller proposes each [`Renewal`] and waits for the answer before it asks again. Expiry is decided in `millrace_cluster::cluster`.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use millrace_core::cluster::{Answer, Command, NODES_MAX};
-use millrace_core::ids::{Epoch, NodeId};
+use millrace_cluster::cluster::{Answer, Command};
+use millrace_types::ids::{Epoch, NodeId};
+use millrace_types::limits::NODES_MAX;
 use tracing::warn;
 
 use crate::SharedCluster;
@@ -17,7 +18,7 @@ use crate::nodes::Nodes;
 pub(crate) const LOG: &str = "coordinator::duties";
 
 /// How often leases are renewed.
-pub const RENEW_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 /// Time that a new leader gives members to be heard: log time stands still meanwhile, so that nobody's lease ends because its link to
 /// this replica is not up yet. Longer than a node takes to dial a replica that was restarted.
 pub const HEARING_WAIT_MAX: Duration = Duration::from_secs(8);
@@ -125,8 +126,8 @@ impl Leases {
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::layout::{KvDtype, KvLayout, KvParts};
-    use millrace_core::message::{Join, ModelIdentity, Role};
+    use millrace_types::layout::{KvDtype, KvLayout, KvParts};
+    use millrace_types::message::{Join, ModelIdentity, Role};
 
     use super::*;
 
@@ -138,7 +139,7 @@ mod tests {
         let join =
             Join { name: "p".into(), role: Role::Prefill, address: "127.0.0.1:9".into(), instance: 1, pid: 1, model, slots: 4 };
         let cluster = SharedCluster::default();
-        let Answer::Joined { node, epoch } = cluster.write().apply(1, &Command::Join(join)) else { panic!("joined") };
+        let Answer::Joined { node, epoch } = cluster.write().apply_entry(1, &Command::Join(join).into()) else { panic!("joined") };
         (Leases::new(cluster, Arc::default()), (node, epoch))
     }
 
@@ -159,7 +160,7 @@ mod tests {
         for (silent, still_s) in [(&["p"][..], 0), (&["p", "q"], HEARING_WAIT_MAX.as_secs())] {
             let ((mut leases, member), start) = (one_member(), Instant::now());
             for name in silent {
-                let link = leases.nodes.attach(start, name, 1, Arc::new(|_| true));
+                let link = leases.nodes.connect(start, name, 1, Arc::new(|_| true));
                 leases.nodes.joined(name, link, member);
             }
             leases.renew(start);
@@ -171,10 +172,10 @@ mod tests {
     #[test]
     fn a_follower_renews_a_lease_that_the_leader_left_out_only_while_it_hears_the_node() {
         let ((leases, member), now) = (one_member(), Instant::now());
-        let link = leases.nodes.attach(now, "p", 1, Arc::new(|_| true));
+        let link = leases.nodes.connect(now, "p", 1, Arc::new(|_| true));
         leases.nodes.joined("p", link, member);
         assert_eq!(leases.vouch(now), None);
-        leases.cluster.write().apply(2, &Command::Renew { elapsed_us: 1_000_000, nodes: vec![] });
+        leases.cluster.write().apply_entry(2, &Command::Renew { elapsed_us: 1_000_000, nodes: vec![] }.into());
         assert_eq!(leases.vouch(now), Some(Renewal { elapsed_us: 0, nodes: vec![member] }));
         assert_eq!(leases.vouch(now + RENEW_INTERVAL * 2), None);
     }

@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use millrace_core::ids::{ReplicaId, Time};
-use millrace_core::quota::{Bucket, Short};
+use millrace_cluster::quota::{Bucket, Short};
+use millrace_types::ids::{ReplicaId, Time};
 use serde::{Deserialize, Serialize};
 
 /// How often a gateway tells the others what it has spent.
@@ -18,7 +18,6 @@ const RUNNING_LEASE_US: u64 = 3_000_000;
 
 /// A tenant's limits; 0 is none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Rates {
     pub running_max: u32,
     pub prompt_tokens_per_minute: u64,
@@ -37,7 +36,6 @@ pub struct Spent {
 
 /// The limit that refuses a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Exceeded {
     /// So many requests run.
     Running(u32),

@@ -1,17 +1,16 @@
 //! When a running request moves: its node is lost, reports a failure, or is drained while another has free capacity.
 //!
-//! A sequence leaves a live node by live migration. With a node of an older release, or after failed copies, it stops first.
+//! A sequence leaves a live node by live migration. After failed copies, it stops first.
 
 use std::time::Instant;
 
-use millrace_core::cluster::{Node, NodeState};
-use millrace_core::message::{Peer, Source};
-use millrace_core::planted::{ScheduleBug, planted_schedule};
-use millrace_core::route::{NoPlace, Speed};
+use crate::log_targets;
+use crate::route::{NoPlace, Speed};
+use millrace_cluster::cluster::{Node, NodeState};
+use millrace_types::message::{Peer, Source};
+use millrace_types::planted::{Bug, planted};
 use tracing::{debug, info};
 
-#[allow(deprecated)]
-pub use crate::compat::take;
 use crate::failure::FailureReason;
 use crate::gateway::Gateway;
 use crate::nodes::Seen;
@@ -22,16 +21,13 @@ use crate::request::{RequestState, Running};
 use crate::standby::Availability;
 use crate::types::{FailureKind, RETRY_ADVICE};
 
-/// The log target that operators filter by.
-pub(crate) const LOG: &str = "coordinator::dispatch::run";
-
 /// Tells an admitted request how a later placement went.
 pub fn retried(now: Instant, request: &mut RequestState, placed: Result<(), NotPlaced>) {
     match placed {
         Ok(()) => {
             if let Some(running) = request.running().filter(|r| r.id.attempt > 0) {
                 let decode = running.decode.as_ref().map(|peer| peer.name.as_str());
-                info!(target: LOG, attempt = %running.id, prefill = running.prefill.name, decode, delivered = request.delivered(), "moved");
+                info!(target: log_targets::RUN, attempt = %running.id, prefill = running.prefill.name, decode, delivered = request.delivered(), "moved");
             }
         }
         Err(NotPlaced::OverLimit(reason)) => request.refuse(FailureReason::OverLimit, &reason),
@@ -77,7 +73,7 @@ impl Gateway {
             if request.deaths.evidence < self.registry.evidence(request.id()) {
                 return;
             }
-            info!(target: LOG, attempt = %running.id, node = peer.name, "the node of an attempt is lost");
+            info!(target: log_targets::RUN, attempt = %running.id, node = peer.name, "the node of an attempt is lost");
             request.lost(now, peer.node);
         } else if request.moving.stage == Stage::None {
             self.begin_move(now, request);
@@ -89,7 +85,7 @@ impl Gateway {
 
     fn begin_move(&self, now: Instant, request: &mut RequestState) {
         let Some(peer) = request.decoding().filter(|_| request.moving.may_begin(now)) else { return };
-        if planted_schedule(ScheduleBug::StoppedWithoutTarget) && self.is_draining(peer) {
+        if planted(Bug::StoppedWithoutTarget) && self.is_draining(peer) {
             return request.drained(now);
         }
         let is_drain = self.to_be_emptied(now, peer, request.context_tokens());
@@ -97,8 +93,8 @@ impl Gateway {
             return;
         }
         let why = if is_drain { "is drained" } else { "misses the TPOT SLO" };
-        debug!(target: LOG, request = %request.id(), node = peer.name, "decodes on a node that {why}");
-        if request.moving.may_copy() && self.migrates_live(peer) { request.ask_to_move(is_drain) } else { request.drained(now) }
+        debug!(target: log_targets::RUN, request = %request.id(), node = peer.name, "decodes on a node that {why}");
+        if request.moving.may_copy() { request.ask_to_move(is_drain) } else { request.drained(now) }
     }
 
     fn continue_move(&self, now: Instant, request: &mut RequestState) {
@@ -120,8 +116,7 @@ impl Gateway {
         let has_place = !request.moving.is_drain || request.decoding().is_some_and(|peer| self.to_be_emptied(now, peer, tokens));
         let target = has_place.then(|| self.migration_target(now, request)).flatten();
         match target.and_then(|peer| Some(Source::new(peer.clone(), self.cluster.read().node(peer.node)?.role))) {
-            Some(target) if self.migrates_live(&target.peer) => request.copy_to(target),
-            Some(_) => request.drained(now),
+            Some(target) => request.copy_to(target),
             // The router would not read the KV at the source. A drain must still empty the node.
             None if has_place && request.moving.is_drain && request.moving.may_stop_first(now) => request.drained(now),
             None => request.withdraw(now),
@@ -141,10 +136,6 @@ impl Gateway {
 
     fn is_draining(&self, peer: &Peer) -> bool {
         self.cluster.read().current(peer.node, peer.epoch).is_some_and(|node| node.state == NodeState::Draining)
-    }
-
-    fn migrates_live(&self, peer: &Peer) -> bool {
-        self.nodes.details(&peer.name, peer.epoch).is_some_and(|details| details.live_migration)
     }
 
     fn is_usable(&self, now: Instant, peer: &Peer) -> bool {

@@ -3,6 +3,7 @@
 //! A request runs on the [`Gateway`] that [`Gateway::bind`] returns, which sees only the nodes of one fingerprint. Block hashes are
 //! rooted in that fingerprint, so models share no entry of the KV index. See `docs/models.md`.
 
+pub(crate) mod answers;
 pub mod choice;
 mod rollout;
 mod watch;
@@ -11,11 +12,11 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Instant;
 
-use millrace_core::cluster::weights::ModelKey;
-use millrace_core::cluster::{Cluster, Node};
-use millrace_core::identity::Fingerprint;
-use millrace_core::layout::{KvLayout, Windows};
-use millrace_core::message::ModelIdentity;
+use millrace_cluster::cluster::weights::ModelKey;
+use millrace_cluster::cluster::{Cluster, Node};
+use millrace_types::identity::Fingerprint;
+use millrace_types::layout::{KvLayout, Windows};
+use millrace_types::message::ModelIdentity;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -48,8 +49,8 @@ pub struct Served {
     /// Taken before any other lock.
     pub(crate) placing: Mutex<()>,
     pub(crate) fallbacks: Mutex<Fallbacks>,
-    pub(crate) answers: crate::place::Answers,
-    pub(crate) splitter: Mutex<millrace_core::route::split::Splitter>,
+    pub(crate) answers: answers::Answers,
+    pub(crate) splitter: Mutex<crate::route::split::Splitter>,
     pub(crate) io_waits: Mutex<crate::io_waits::IoWaits>,
     pub(crate) standby: Mutex<crate::standby::Standby>,
     watch: Mutex<watch::Watch>,
@@ -77,7 +78,7 @@ impl Served {
             turns: AtomicU64::new(0),
             placing: Mutex::default(),
             fallbacks: Mutex::default(),
-            answers: crate::place::Answers::default(),
+            answers: answers::Answers::default(),
             splitter: Mutex::default(),
             io_waits: Mutex::default(),
             standby: Mutex::default(),
@@ -96,7 +97,6 @@ impl Served {
     }
 
     /// The same model, whose refusals tell another chat template from another tokenizer.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_template_digest(self, template_digest: Option<[u8; 32]>) -> Self {
         Self { template_digest, ..self }
@@ -297,20 +297,6 @@ impl Models {
         };
         format!("the cluster serves {:?}, and {field} of this node's {name:?} differs{remedy}", served.name())
     }
-
-    /// Checks a coordinator of the first release, the only kind that greets with a model. It routes to every member, whatever its
-    /// model, so it must serve the one model that may join at cluster version 2.
-    pub fn check_single_model_peer(&self, theirs: &ModelIdentity) -> Result<(), String> {
-        let ours = self.first();
-        let problem = match ours.weights {
-            Weights::Local => ours.declared.differs(theirs).map(|field| format!("{field} differs")),
-            Weights::Nodes => Some("we have no weights to compare".into()),
-        };
-        let (yours, ours) = (&theirs.name, ours.name());
-        problem.map_or(Ok(()), |problem| {
-            Err(format!("model: {problem} (yours is {yours:?}, ours is {ours:?}); upgrade all coordinators before changing models"))
-        })
-    }
 }
 
 /// Why a request cannot be bound now. Another gateway may be able to.
@@ -379,7 +365,6 @@ impl Gateway {
     }
 
     /// The pixels of the largest image that a node of `served` encodes. `None` for the model's own limit. Takes the state's lock.
-    #[doc(hidden)]
     pub fn image_pixels_max(&self, served: &Arc<Served>) -> Option<u64> {
         let bound = self.bind(served, None).ok()?;
         let cluster = self.cluster.read();
@@ -394,7 +379,6 @@ impl Gateway {
     }
 
     /// The live nodes whose processes have stood still lately. Takes the state's lock.
-    #[doc(hidden)]
     pub fn stalled_nodes(&self) -> Vec<String> {
         // The caller may hold the lock.
         let cluster = self.cluster.read_recursive();

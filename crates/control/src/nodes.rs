@@ -5,18 +5,15 @@
 //! be cut in one direction only); it is *lost* for the attempts that run there when
 //! the link is gone or silent for [`SILENT_MAX`]. Several processes may claim one name; they are told apart by `instance`.
 
-#[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
-mod compat;
 mod work;
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use millrace_core::cluster::Node;
-use millrace_core::ids::{AttemptId, Epoch, NodeId};
-use millrace_core::message::{Frame, Load, Message, NodeDetails, Role, RoleReport, TierLoad, Work};
-use millrace_core::version::Version;
+use millrace_cluster::cluster::Node;
+use millrace_types::ids::{AttemptId, Epoch, NodeId};
+use millrace_types::message::{Frame, Load, NodeDetails, Role, RoleReport, TierLoad, Work, WorkParts};
 use parking_lot::RwLock;
 
 /// A node that was not heard from for longer gets no new work.
@@ -24,18 +21,14 @@ pub const FRESH: Duration = Duration::from_secs(1);
 /// A node that was not heard from for longer has lost its attempts.
 pub const SILENT_MAX: Duration = Duration::from_secs(5);
 /// Processes under one name that this replica remembers; the longest silent one is forgotten.
-pub const INSTANCES_MAX: usize = 4;
+pub(crate) const INSTANCES_MAX: usize = 4;
 /// How long it is remembered that a process has joined again.
-#[doc(hidden)]
 pub const REJOIN_WINDOW: Duration = Duration::from_secs(60);
 /// A process that is gone is forgotten after this time.
-pub const FORGET_AFTER: Duration = Duration::from_secs(600);
+pub(crate) const FORGET_AFTER: Duration = Duration::from_secs(600);
 
-/// Hands a message to a link without waiting; `false` when the link is gone or its queue is full.
-pub type Outbox = Arc<dyn Fn(Message) -> bool + Send + Sync>;
-
-/// As [`Outbox`], for any frame that the link's protocol version can carry.
-pub type FrameOutbox = Arc<dyn Fn(Frame) -> bool + Send + Sync>;
+/// Hands a frame to a link without waiting; `false` when the link is gone or its queue is full.
+pub type Outbox = Arc<dyn Fn(Frame) -> bool + Send + Sync>;
 
 /// One link of one process. A later link of the same process replaces it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -74,7 +67,7 @@ impl Seen {
     /// Whether an attempt that was placed so long ago is lost. A node whose link ended has cancelled what came over it, or never got
     /// it, and may be back before this end has noticed: a link that is younger than the attempt knows nothing of it.
     #[must_use]
-    pub fn lost_since(&self, placed: Duration) -> bool {
+    pub(crate) fn lost_since(&self, placed: Duration) -> bool {
         self.lost() || self.link_age < placed
     }
 }
@@ -87,11 +80,11 @@ pub(crate) struct Look<'a> {
     pub role: Option<RoleReport>,
     /// With its age.
     pub work: Option<(&'a Work, Duration)>,
-    pub work_parts: Option<millrace_core::message::WorkParts>,
-    pub cache: Option<millrace_core::message::CacheLoad>,
-    pub traffic: Option<millrace_core::message::NodeTraffic>,
+    pub work_parts: WorkParts,
+    pub cache: Option<millrace_types::message::CacheLoad>,
+    pub traffic: Option<millrace_types::message::NodeTraffic>,
     pub group: Option<u64>,
-    pub kv_offload: Option<millrace_core::device::KvOffload>,
+    pub kv_offload: Option<millrace_types::device::KvOffload>,
 }
 
 /// Another live process under a name that somebody wants.
@@ -106,8 +99,7 @@ pub struct Holder {
 #[derive(Clone)]
 struct Link {
     id: LinkId,
-    version: Version,
-    outbox: FrameOutbox,
+    outbox: Outbox,
     /// The KV index does not have the node's stored blocks yet.
     indexing: bool,
 }
@@ -128,10 +120,10 @@ struct Process {
     details: NodeDetails,
     role: Option<RoleReport>,
     work: Option<work::Reported>,
-    work_parts: Option<millrace_core::message::WorkParts>,
+    work_parts: WorkParts,
     /// Without its sessions and storage faults.
-    cache: Option<millrace_core::message::CacheUse>,
-    storage_faults: Vec<millrace_core::message::StorageFault>,
+    cache: Option<millrace_types::message::CacheUse>,
+    storage_faults: Vec<millrace_types::message::StorageFault>,
     /// When it has lately joined again after its lease had ended.
     rejoins: Vec<Instant>,
     loaded: Instant,
@@ -190,7 +182,7 @@ impl Process {
         seen.usable() && self.load.is_some() && !self.link.as_ref().is_some_and(|link| link.indexing)
     }
 
-    fn outbox(&self) -> Option<FrameOutbox> {
+    fn outbox(&self) -> Option<Outbox> {
         self.link.as_ref().map(|link| link.outbox.clone())
     }
 }
@@ -214,11 +206,11 @@ impl Nodes {
     }
 
     /// A process's link is up. Replaces its former link.
-    pub fn connect(&self, now: Instant, name: &str, instance: u128, version: Version, outbox: FrameOutbox) -> LinkId {
+    pub fn connect(&self, now: Instant, name: &str, instance: u128, outbox: Outbox) -> LinkId {
         let mut table = self.table.write();
         table.links_made += 1;
         let id = LinkId(table.links_made);
-        let link = Some(Link { id, version, outbox, indexing: false });
+        let link = Some(Link { id, outbox, indexing: false });
         table.prune(now);
         let processes = table.by_name.entry(name.to_owned()).or_default();
         match processes.iter_mut().find(|p| p.instance == instance) {
@@ -244,7 +236,7 @@ impl Nodes {
                     details: NodeDetails::default(),
                     role: None,
                     work: None,
-                    work_parts: None,
+                    work_parts: WorkParts::default(),
                     cache: None,
                     storage_faults: Vec::new(),
                     rejoins: Vec::new(),
@@ -261,16 +253,10 @@ impl Nodes {
         id
     }
 
-    /// The protocol version of the link of incarnation `epoch` of `name`; `None` without a link.
-    #[must_use]
-    pub fn version(&self, name: &str, epoch: Epoch) -> Option<Version> {
-        self.table.read().process(name, epoch)?.link.as_ref().map(|link| link.version)
-    }
-
-    /// Sends to incarnation `epoch` of `name`; `false` when it has no link here, or one that is too old for the frame or takes no more.
+    /// Sends to incarnation `epoch` of `name`; `false` when it has no link here, or one that takes no more.
     /// A link that takes no more has ended, though what it brought before may still wait to be read: from now on it is none.
     pub fn send_frame(&self, name: &str, epoch: Epoch, frame: Frame) -> bool {
-        let Some(link) = self.link(name, epoch).filter(|link| frame.min_version() <= link.version) else { return false };
+        let Some(link) = self.link(name, epoch) else { return false };
         let sent = (link.outbox)(frame);
         if !sent {
             self.detach(name, link.id);
@@ -379,13 +365,13 @@ impl Nodes {
         })
     }
 
-    /// What incarnation `epoch` of `name` last reported of its tiers. A node of protocol 2 has none.
+    /// What incarnation `epoch` of `name` last reported of its tiers.
     #[must_use]
     pub fn tiers(&self, name: &str, epoch: Epoch) -> Option<TierLoad> {
         self.table.read().process(name, epoch)?.tiers.clone()
     }
 
-    pub(crate) fn cache_load(&self, name: &str, epoch: Epoch) -> Option<millrace_core::message::CacheLoad> {
+    pub(crate) fn cache_load(&self, name: &str, epoch: Epoch) -> Option<millrace_types::message::CacheLoad> {
         Some(self.table.read().process(name, epoch)?.cache.as_ref()?.load)
     }
 
@@ -396,14 +382,14 @@ impl Nodes {
         }
     }
 
-    /// What incarnation `epoch` of `name` last reported of its role. Released nodes report none.
+    /// What incarnation `epoch` of `name` last reported of its role; `None` before its first report.
     #[must_use]
     pub fn role_report(&self, name: &str, epoch: Epoch) -> Option<RoleReport> {
         self.table.read().process(name, epoch)?.role
     }
 
     /// The process on this link described itself.
-    pub fn reported_details(&self, name: &str, link: LinkId, details: NodeDetails) {
+    pub(crate) fn reported_details(&self, name: &str, link: LinkId, details: NodeDetails) {
         if let Some(tokens) = details.capabilities.map(|capabilities| capabilities.context_tokens) {
             let contexts = &mut self.table.write().contexts;
             *contexts = Some(contexts.map_or((tokens, tokens), |(shortest, longest)| (shortest.min(tokens), longest.max(tokens))));
@@ -432,7 +418,7 @@ impl Nodes {
 
     /// A process's place in its data-parallel group.
     #[must_use]
-    pub fn data_parallel(&self, name: &str, epoch: Epoch) -> Option<millrace_core::message::DataParallel> {
+    pub fn data_parallel(&self, name: &str, epoch: Epoch) -> Option<millrace_types::message::DataParallel> {
         self.table.read().process(name, epoch)?.details.data_parallel
     }
 
@@ -442,14 +428,13 @@ impl Nodes {
     }
 
     /// How often a member's process has lost its lease and joined again within [`REJOIN_WINDOW`].
-    #[doc(hidden)]
     pub fn recent_rejoins(&self, now: Instant, node: &Node) -> usize {
         let is_recent = |at: &&Instant| now < **at + REJOIN_WINDOW;
         self.table.read().process(&node.name, node.epoch).map_or(0, |process| process.rejoins.iter().filter(is_recent).count())
     }
 
     /// The process on this link reported the digest of its model's config.
-    pub fn reported_config(&self, name: &str, link: LinkId, digest: [u8; 32]) {
+    pub(crate) fn reported_config(&self, name: &str, link: LinkId, digest: [u8; 32]) {
         self.with_link(name, link, |process| process.config = Some(digest));
     }
 
@@ -492,17 +477,17 @@ impl Nodes {
     }
 
     /// As [`Nodes::send_frame`], to an incarnation of a node by its number.
-    pub fn send_to(&self, who: (NodeId, Epoch), message: Message) -> bool {
+    pub fn send_to(&self, who: (NodeId, Epoch), message: Frame) -> bool {
         let name = {
             let table = self.table.read();
             let mut names = table.by_name.iter();
             names.find(|(_, processes)| processes.iter().any(|p| (p.node, p.epoch) == who)).map(|(name, _)| name.clone())
         };
-        name.is_some_and(|name| self.send_frame(&name, who.1, message.into()))
+        name.is_some_and(|name| self.send_frame(&name, who.1, message))
     }
 
     /// Sends to every process that has a link here.
-    pub fn send_to_all(&self, message: &Message) {
+    pub fn send_to_all(&self, message: &Frame) {
         let outboxes = {
             let table = self.table.read();
             let mut names: Vec<_> = table.by_name.iter().collect();
@@ -515,12 +500,12 @@ impl Nodes {
     /// Tells `name` that an attempt is over, whatever its incarnation is now: one that joined anew still computes what it was given before.
     pub fn cancel(&self, name: &str, attempt: AttemptId) {
         let outboxes = self.table.read().by_name.get(name).into_iter().flatten().filter_map(Process::outbox).collect();
-        send_each(outboxes, &Message::Cancel(attempt));
+        send_each(outboxes, &Frame::Cancel(attempt));
     }
 
     /// A member other than `instance` that lives under `name`.
     #[must_use]
-    pub fn live_other(&self, now: Instant, name: &str, instance: u128) -> Option<Holder> {
+    pub(crate) fn live_other(&self, now: Instant, name: &str, instance: u128) -> Option<Holder> {
         let table = self.table.read();
         let processes = table.by_name.get(name).into_iter().flatten();
         processes
@@ -542,8 +527,8 @@ impl Nodes {
 }
 
 /// A link that does not take it ends, and is told when it comes again.
-fn send_each(outboxes: Vec<FrameOutbox>, message: &Message) {
-    outboxes.into_iter().for_each(|outbox| _ = outbox(message.clone().into()));
+fn send_each(outboxes: Vec<Outbox>, message: &Frame) {
+    outboxes.into_iter().for_each(|outbox| _ = outbox(message.clone()));
 }
 
 #[cfg(test)]
@@ -559,7 +544,7 @@ mod tests {
     #[test]
     fn a_node_is_usable_while_its_link_is_up_and_fresh() {
         let (nodes, t) = (Nodes::default(), Instant::now());
-        let link = nodes.attach(t, "p", 1, quiet());
+        let link = nodes.connect(t, "p", 1, quiet());
         assert_eq!(nodes.seen(t, "p", MEMBER.1), None, "it has not joined");
         nodes.heartbeat(t, "p", link, MEMBER, Load::default());
         let seen = |after| nodes.seen(t + after, "p", MEMBER.1).unwrap();
@@ -572,17 +557,17 @@ mod tests {
         assert!(seen(SILENT_MAX * 2).lost());
         nodes.detach("p", link);
         assert!(seen(Duration::ZERO).lost() && !seen(Duration::ZERO).usable());
-        assert!(!nodes.send("p", MEMBER.1, Message::WantSnapshot { epoch: MEMBER.1 }));
+        assert!(!nodes.send_frame("p", MEMBER.1, Frame::WantSnapshot { epoch: MEMBER.1 }));
     }
 
     #[test]
     fn a_link_that_is_younger_than_an_attempt_knows_nothing_of_it() {
         let (nodes, t) = (Nodes::default(), Instant::now());
-        let link = nodes.attach(t, "p", 1, quiet());
+        let link = nodes.connect(t, "p", 1, quiet());
         nodes.heartbeat(t, "p", link, MEMBER, Load::default());
         let lost = |now: Instant, placed: Instant| nodes.seen(now, "p", MEMBER.1).unwrap().lost_since(now - placed);
         assert!(!lost(t + FRESH, t) && !lost(t + FRESH, t + FRESH));
-        nodes.attach(t + FRESH, "p", 1, quiet());
+        nodes.connect(t + FRESH, "p", 1, quiet());
         assert!(lost(t + FRESH, t), "the process is back over another link");
         assert!(!lost(t + FRESH, t + FRESH));
     }
@@ -590,7 +575,7 @@ mod tests {
     #[test]
     fn a_live_member_holds_its_name_against_others() {
         let (nodes, t) = (Nodes::default(), Instant::now());
-        let link = nodes.attach(t, "p", 1, quiet());
+        let link = nodes.connect(t, "p", 1, quiet());
         assert_eq!(nodes.live_other(t, "p", 2), None, "a process that never joined holds nothing");
         nodes.joined("p", link, MEMBER);
         assert_eq!(nodes.live_other(t, "p", 2).map(|h| h.instance), Some(1));
@@ -603,24 +588,24 @@ mod tests {
     #[test]
     fn a_new_link_replaces_the_old_of_the_same_process_only() {
         let (nodes, t) = (Nodes::default(), Instant::now());
-        let old = nodes.attach(t, "p", 1, quiet());
+        let old = nodes.connect(t, "p", 1, quiet());
         nodes.heartbeat(t, "p", old, MEMBER, Load::default());
-        let new = nodes.attach(t, "p", 1, quiet());
+        let new = nodes.connect(t, "p", 1, quiet());
         nodes.detach("p", old);
         assert!(nodes.seen(t, "p", MEMBER.1).unwrap().linked, "the old link's end is no news");
-        nodes.attach(t, "p", 2, quiet());
-        assert!(nodes.send("p", MEMBER.1, Message::WantSnapshot { epoch: MEMBER.1 }));
+        nodes.connect(t, "p", 2, quiet());
+        assert!(nodes.send_frame("p", MEMBER.1, Frame::WantSnapshot { epoch: MEMBER.1 }));
         nodes.detach("p", new);
-        assert!(!nodes.send("p", MEMBER.1, Message::WantSnapshot { epoch: MEMBER.1 }));
+        assert!(!nodes.send_frame("p", MEMBER.1, Frame::WantSnapshot { epoch: MEMBER.1 }));
     }
 
     #[test]
     fn a_link_that_takes_no_more_is_none_whatever_it_still_brings() {
         let (nodes, t) = (Nodes::default(), Instant::now());
-        let link = nodes.attach(t, "p", 1, Arc::new(|_| false));
+        let link = nodes.connect(t, "p", 1, Arc::new(|_| false));
         nodes.heartbeat(t, "p", link, MEMBER, Load::default());
         assert!(nodes.seen(t, "p", MEMBER.1).unwrap().usable());
-        assert!(!nodes.send("p", MEMBER.1, Message::Ping));
+        assert!(!nodes.send_frame("p", MEMBER.1, Frame::Ping));
         nodes.heartbeat(t, "p", link, MEMBER, Load::default());
         assert!(!nodes.seen(t, "p", MEMBER.1).unwrap().usable(), "a heartbeat that came before the end");
     }
@@ -629,7 +614,7 @@ mod tests {
     fn processes_under_one_name_are_bounded() {
         let (nodes, t) = (Nodes::default(), Instant::now());
         for instance in 0..20 {
-            nodes.attach(t + Duration::from_secs(instance as u64), "p", instance, quiet());
+            nodes.connect(t + Duration::from_secs(instance as u64), "p", instance, quiet());
         }
         assert_eq!(nodes.table.read().by_name["p"].len(), INSTANCES_MAX);
     }

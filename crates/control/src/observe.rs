@@ -1,18 +1,32 @@
 //! What becomes of one attempt, seen from the gateway: compares what nodes and tokens say with what was predicted.
-//! It judges only; what follows from it is [`millrace_core::route::correct`]'s, and what is kept `decisions`'.
+//! It judges only; what follows from it is [`crate::route::correct`]'s, and what is kept `decisions`'.
 
 use std::time::Instant;
 
-use millrace_core::ids::{AttemptId, Epoch, NodeId};
-use millrace_core::message::{AttemptFailed, HandoverStats, TokenOut};
-use millrace_core::route::correct::{Correction, Observation, Predicted};
-use millrace_core::route::{Decision, Speed, pairs};
+use crate::route::correct::{Correction, Observation, Predicted};
+use crate::route::{Decision, Speed};
+use millrace_admin::routes::{Observed, Outcome};
+use millrace_types::ids::{AttemptId, Epoch, NodeId};
+use millrace_types::message::pairs;
+use millrace_types::message::{AttemptFailed, HandoverStats, TokenOut};
 
-use super::decisions::{DecisionNo, Observed, Outcome};
-use super::routing::BeliefCounts;
+use super::decisions::DecisionNo;
 
 /// Tokens after which the time between them says something.
 const STEP_TOKENS: u32 = 16;
+
+/// Blocks that were believed to be cached where requests went and that were, since the start.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct BeliefCounts {
+    /// Believed, where prompts are computed.
+    pub prefill_belief: u64,
+    /// Found there.
+    pub prefill_found: u64,
+    /// Believed, where answers are decoded after a hand-over.
+    pub decode_belief: u64,
+    /// Found there.
+    pub decode_found: u64,
+}
 
 /// A node and its incarnation.
 pub type Who = (NodeId, Epoch);
@@ -49,7 +63,7 @@ pub struct Watch {
     /// The node that its prefill node may fetch from.
     pub(crate) holder: Option<NodeId>,
     /// The last block of its prompt, if other samples can share that.
-    pub(crate) prompt: Option<millrace_core::ids::BlockHash>,
+    pub(crate) prompt: Option<millrace_types::ids::BlockHash>,
     /// Another sample has its prompt's blocks on the same nodes.
     pub(crate) shares_prompt: bool,
     pub(crate) is_flex: bool,
@@ -82,7 +96,7 @@ impl Watch {
     }
 
     /// Prompt tokens that are still to be computed, as far as is known, and their [`pairs`].
-    pub fn to_compute(&self) -> (u64, u64) {
+    pub(crate) fn to_compute(&self) -> (u64, u64) {
         if self.observed.cached_tokens.is_some() { (0, 0) } else { self.uncached }
     }
 
@@ -216,9 +230,9 @@ fn us(from: Instant, to: Instant) -> u64 {
 mod tests {
     use std::time::Duration;
 
-    use millrace_core::ids::RequestId;
-    use millrace_core::message::{FailKind, Finish, PrefillStats};
-    use millrace_core::route::Breakdown;
+    use crate::route::Breakdown;
+    use millrace_types::ids::RequestId;
+    use millrace_types::message::{FailKind, Finish, PrefillStats};
 
     use super::*;
 

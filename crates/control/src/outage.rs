@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use millrace_core::cluster::{Cluster, Node};
-use millrace_core::holders::{Holders, Prefix};
-use millrace_core::ids::{BlockHash, Epoch, NodeId};
-use millrace_core::message::ModelIdentity;
+use millrace_cluster::cluster::{Cluster, Node};
+use millrace_cluster::holders::{Holders, Prefix};
+use millrace_types::ids::{BlockHash, Epoch, NodeId};
+use millrace_types::message::ModelIdentity;
 
 /// How long after the first node's return the others are waited for.
 pub(crate) const RETURN_WAIT: Duration = Duration::from_secs(60);
@@ -48,7 +48,7 @@ impl Outages {
     }
 
     /// The longest prefix of a chain that an absent node had, and that node's epoch.
-    pub fn longest_prefix(&self, hashes: &[BlockHash]) -> Option<(Prefix, Epoch)> {
+    pub(crate) fn longest_prefix(&self, hashes: &[BlockHash]) -> Option<(Prefix, Epoch)> {
         // Block hashes are rooted in the weights, so only one outage has the chain.
         self.0.iter().find_map(|(_, outage)| outage.longest_prefix(hashes))
     }
@@ -99,9 +99,9 @@ impl Outage {
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::cluster::{Answer, Command, Entry};
-    use millrace_core::layout::{KvDtype, KvLayout, KvParts};
-    use millrace_core::message::{Join, Role};
+    use millrace_cluster::cluster::{Answer, Command, Entry};
+    use millrace_types::layout::{KvDtype, KvLayout, KvParts};
+    use millrace_types::message::{Join, Role};
 
     use super::*;
 
@@ -110,7 +110,9 @@ mod tests {
             KvLayout { layers: 2, parts: KvParts::KeysValues, kv_heads: 1, head_dim: 8, block_tokens: 16, dtype: KvDtype::F32 };
         let model = ModelIdentity { name: format!("m{weights}"), weights: [weights; 32], tokenizer: [2; 32], layout };
         let join = Join { name: name.into(), role: Role::Decode, address: "127.0.0.1:9".into(), instance, pid: 1, model, slots: 4 };
-        let Answer::Joined { node, .. } = cluster.apply(cluster.applied() + 1, &Command::Join(join)) else { panic!("refused") };
+        let Answer::Joined { node, .. } = cluster.apply_entry(cluster.applied() + 1, &Command::Join(join).into()) else {
+            panic!("refused")
+        };
         node
     }
 

@@ -7,14 +7,13 @@ mod unheard;
 
 use std::time::{Duration, Instant};
 
-use millrace_core::cluster::{Cluster, Node};
-use millrace_core::ids::{AttemptId, NodeId};
-use millrace_core::message::{AttemptFailed, LoadEnd, LoadSource, ScoredToken, ShortLoad};
-use millrace_core::route::Candidate;
+use crate::route::Candidate;
+use millrace_admin::health::{FailedPair, PairFault};
+use millrace_cluster::cluster::{Cluster, Node};
+use millrace_types::ids::{AttemptId, NodeId};
+use millrace_types::message::{AttemptFailed, FailKind, LoadEnd, LoadSource, ScoredToken, ShortLoad};
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 
-use crate::failure::FailureReason;
 use crate::gateway::Gateway;
 pub(crate) use paths::Blamed;
 use paths::{Pair, Paths};
@@ -23,30 +22,6 @@ use unheard::Unheard;
 /// A gateway leaves requests to the others once it lacks the links of one node in so many. With fewer, fetches cost less than
 /// doing without the gateway.
 const UNLINKED_ONE_IN: usize = 16;
-
-/// What is wrong between two nodes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "fault", rename_all = "snake_case")]
-#[non_exhaustive]
-pub enum PairFault {
-    /// A KV transfer, a fetch or a probe failed.
-    Unreachable,
-    /// A fetch was given up, because computing was faster.
-    Slow { bytes_per_s: u64 },
-}
-
-/// Two live nodes between which KV has lately failed to move.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct FailedPair {
-    /// The node that dials: the sender of a KV transfer, or the asker of a fetch.
-    pub from: String,
-    pub to: String,
-    #[serde(flatten)]
-    pub fault: PairFault,
-    /// The time since the last failure.
-    pub age_ms: u64,
-}
 
 #[derive(Default)]
 pub(crate) struct Pairs {
@@ -80,7 +55,8 @@ impl Gateway {
     }
 
     /// The live members that this gateway has never heard, or that only other replicas hear. Takes the state's lock.
-    pub fn unlinked_nodes(&self, now: Instant) -> Vec<String> {
+    #[cfg(test)]
+    pub(crate) fn unlinked_nodes(&self, now: Instant) -> Vec<String> {
         let cluster = self.cluster.read();
         let unlinked = cluster.nodes().filter(|node| node.state.alive() && self.is_unlinked(now, node));
         unlinked.map(|node| node.name.clone()).collect()
@@ -118,7 +94,7 @@ impl Gateway {
 
     /// A node has given an attempt up, because it lost its decode node or the source of its fetch.
     pub(crate) fn note_peer_lost(&self, now: Instant, failed: &AttemptFailed) {
-        if FailureReason::of(&failed.detail) == Some(FailureReason::FetchFailed) {
+        if failed.kind == FailKind::FetchFailed {
             if let Some((asker, holder)) = self.registry.fetch_of(failed.attempt) {
                 self.note_fault(now, asker, holder, PairFault::Unreachable);
             }

@@ -7,11 +7,11 @@ use std::any::Any;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use millrace_core::cluster::{Cluster, Node};
-use millrace_core::identity::{Chain, TenantKey, block_names};
-use millrace_core::ids::{AttemptId, NodeId, RequestId, TokenId};
-use millrace_core::message::{Assignment, Frame, Peer, PromptImages, SessionTurn, Source, Ticket};
-use millrace_core::route::policy::Policy;
+use crate::route::policy::Policy;
+use millrace_cluster::cluster::{Cluster, Node, Setting};
+use millrace_types::identity::{Chain, TenantKey, block_names};
+use millrace_types::ids::{AttemptId, NodeId, RequestId, TokenId};
+use millrace_types::message::{Assignment, Frame, Peer, PromptImages, SessionTurn, Source, Ticket};
 use parking_lot::Mutex;
 
 use crate::gateway::Gateway;
@@ -51,7 +51,6 @@ pub struct Files {
 
 /// What became of a final answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Outcome {
     /// A node has the history.
     Sent,
@@ -59,7 +58,7 @@ pub enum Outcome {
     Unchanged,
     /// Requests wait at the gateway, or it or the tenant has too many under way.
     Busy,
-    /// Its node is gone, drains or runs an older release.
+    /// Its node is gone or drains.
     NoNode,
 }
 
@@ -163,7 +162,7 @@ impl Pauses {
 impl Gateway {
     /// Whether final answers are to be followed by [`Self::prefill_during_pause`].
     pub fn prefills_during_pauses(&self) -> bool {
-        !self.registry.stopping() && crate::settings::PAUSE_PREFILL.is_on(&self.cluster.read())
+        !self.registry.stopping() && self.cluster.read().config().is_on(Setting::PausePrefill)
     }
 
     /// Has a node compute `history`, the start of the prompt that will follow `answered`, if that pays. O(tokens).
@@ -261,7 +260,7 @@ impl Gateway {
         let named = |name: &str| self.pool(cluster).find(|node| node.name == name && self.nodes.is_usable(now, node));
         let prefill = timings.prefill.as_ref().and_then(|stats| named(&stats.node));
         let node = if self.routing.policy() == Policy::Split { prefill } else { timings.decode_node.as_deref().and_then(named) }?;
-        let details = self.nodes.details(&node.name, node.epoch).filter(|details| details.takes_background)?;
+        let details = self.nodes.details(&node.name, node.epoch)?;
         let source = |other: &Node| Some(Source::new(cluster.peer(other.node)?, other.role));
         let holder = prefill.filter(|other| details.keeps_states && other.node != node.node).and_then(source);
         Some((cluster.peer(node.node)?, holder))
@@ -270,8 +269,8 @@ impl Gateway {
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::identity::Fingerprint;
-    use millrace_core::message::PromptImage;
+    use millrace_types::identity::Fingerprint;
+    use millrace_types::message::PromptImage;
 
     use super::*;
 

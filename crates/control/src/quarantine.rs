@@ -8,10 +8,10 @@ mod evidence;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use millrace_core::cluster::NodeState;
-use millrace_core::identity::Chain;
-use millrace_core::ids::{BlockHash, NodeId, RequestId};
-use millrace_core::message::Suspicion;
+use millrace_cluster::cluster::NodeState;
+use millrace_types::identity::Chain;
+use millrace_types::ids::{BlockHash, NodeId, RequestId};
+use millrace_types::message::Suspicion;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tracing::error;
@@ -19,13 +19,13 @@ use tracing::error;
 use self::evidence::Evidence;
 use crate::failure::FailureReason;
 use crate::gateway::Gateway;
-use crate::migrate::LOG;
+use crate::log_targets;
 use crate::nodes::FRESH;
 use crate::request::{Death, RequestState};
 use crate::types::{FailureKind, REQUESTS_MAX, RETRY_ADVICE, SubmitError};
 
 /// How long a request is refused, and how long a suspect is remembered after its client has gone.
-pub const QUARANTINE_TIME: Duration = Duration::from_secs(600);
+pub(crate) const QUARANTINE_TIME: Duration = Duration::from_secs(600);
 /// How long a request is refused the first time, if no node has reported a failed step. Machines are often lost together.
 const SUSPENSION_TIME: Duration = Duration::from_secs(30);
 /// Requests in quarantine; the one that would be released first makes room.
@@ -43,7 +43,6 @@ const SHARE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A request in quarantine, as gateways tell one another and operators.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Quarantined {
     /// A hash of the request, keyed with its tenant's secret.
     pub key: [u8; 16],
@@ -57,7 +56,7 @@ pub struct Quarantined {
     pub nodes: Vec<String>,
     /// How much longer it is refused.
     pub left_ms: u64,
-    /// Set if it is only a suspect. `left_ms` is then 0, so gateways of earlier releases ignore it.
+    /// Set if it is only a suspect. `left_ms` is then 0.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     evidence: Vec<Evidence>,
     /// Set if it was a suspect, to the time since it has passed its trial. `left_ms` is 0 then too.
@@ -70,7 +69,6 @@ pub struct Quarantined {
 
 /// What one gateway has done since its start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct QuarantineCounts {
     /// Requests that it has put in quarantine.
     pub quarantined: u64,
@@ -263,14 +261,23 @@ impl Table {
 }
 
 impl Entry {
-    /// For the client.
-    fn refusal(&self, now: Instant) -> String {
+    /// Why the request is refused, for the client.
+    fn explanation(&self, now: Instant) -> String {
         let (nodes, seconds) = (self.about.nodes.len(), self.until.saturating_duration_since(now).as_secs() + 1);
         if self.about.is_suspended {
-            return FailureReason::Suspended
-                .detail(&format!("{nodes} nodes were lost while they computed it{RETRY_ADVICE}{seconds} s"));
+            return format!("{nodes} nodes were lost while they computed it{RETRY_ADVICE}{seconds} s");
         }
         format!("the request is quarantined: {nodes} nodes failed while they computed it. It is refused for another {seconds} s")
+    }
+
+    /// The refusal of a new request.
+    fn refusal(&self, now: Instant) -> SubmitError {
+        let explanation = self.explanation(now);
+        if self.about.is_suspended {
+            SubmitError::Suspended(FailureReason::Suspended.detail(&explanation))
+        } else {
+            SubmitError::Invalid(explanation)
+        }
     }
 }
 
@@ -282,7 +289,7 @@ impl Gateway {
         let mut table = quarantine.0.lock();
         let Some(refusal) = table.entry(now, key).map(|entry| entry.refusal(now)) else { return Ok(()) };
         table.counts.refused += 1;
-        Err(SubmitError::Invalid(refusal))
+        Err(refusal)
     }
 
     /// Whether the next attempt may be placed now. Otherwise the request has been ended, or will ask again.
@@ -323,7 +330,10 @@ impl Gateway {
         }
         match table.entry(now, key) {
             // Its client hears of it last, so a retry is refused wherever it goes.
-            Some(entry) if entry.is_shared => request.cancel(FailureKind::Rejected, &entry.refusal(now)),
+            Some(entry) if entry.is_shared && entry.about.is_suspended => {
+                request.refuse(FailureReason::Suspended, &entry.explanation(now))
+            }
+            Some(entry) if entry.is_shared => request.cancel(FailureKind::Rejected, &entry.explanation(now)),
             Some(_) => request.hold(now),
             None => {
                 if table.take_turn(now, key, request) && !request.deaths.is_guilty() {
@@ -395,7 +405,7 @@ impl Gateway {
     fn blame(&self, key: BlockHash, request: &RequestState) -> Quarantined {
         let nodes: Vec<String> = request.deaths.list.iter().map(|death| death.node.name.clone()).collect();
         let (id, tenant) = (request.answer_id(), request.spec().tenant.clone());
-        error!(target: LOG, request = %id, tenant, ?nodes, "nodes have died under a request; it is quarantined");
+        error!(target: log_targets::RUN, request = %id, tenant, ?nodes, "nodes have died under a request; it is quarantined");
         Quarantined {
             key: key.0,
             request: id.to_string(),

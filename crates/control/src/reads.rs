@@ -4,19 +4,18 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
 use std::time::Instant;
 
-use millrace_core::cluster::{Cluster, Node, NodeState};
-use millrace_core::holders;
-use millrace_core::identity::Owner;
-use millrace_core::ids::{BlockHash, Epoch, NodeId};
-use millrace_core::message::{CacheLoad, Reads, SessionReport, Source, Successor, Tier, TierLoad};
-use millrace_core::route::reads::{Reach, decode_percent};
-use millrace_core::route::{Ask, Candidate, Decision};
+use crate::route::reads::{Reach, decode_percent};
+use crate::route::{Ask, Candidate, Decision};
+use millrace_cluster::cluster::{Cluster, Node, NodeState};
+use millrace_cluster::holders;
+use millrace_types::identity::Owner;
+use millrace_types::ids::{BlockHash, Epoch, NodeId};
+use millrace_types::message::{CacheLoad, Reads, SessionReport, Source, Successor, Tier, TierLoad};
 
 use crate::gateway::Gateway;
 
 /// Where a placed prompt's cached blocks would be read.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct ReadPlan {
     /// The prefill node's own tiers and its fetch; `None` for a node that reports no tiers.
     pub reach: Option<Reach>,
@@ -84,7 +83,7 @@ pub(crate) fn find_memory_blocks(cluster: &Cluster, nodes: &mut [Candidate], nam
 impl Gateway {
     /// The tenants that exist, once this replica has applied the join of an incarnation. It then knows all that are older.
     #[must_use]
-    pub fn tenants_for(&self, node: NodeId, epoch: Epoch) -> Option<Vec<Owner>> {
+    pub(crate) fn tenants_for(&self, node: NodeId, epoch: Epoch) -> Option<Vec<Owner>> {
         let cluster = self.cluster.read();
         cluster.current(node, epoch).map(|_| cluster.policy().tenants().map(|(_, tenant)| tenant.key.owner()).collect())
     }
@@ -128,10 +127,7 @@ impl Gateway {
         for (_, other) in others.into_iter().filter(|(drawbacks, _)| Some(*drawbacks) == fewest) {
             let Some(mut successor) = source(&cluster, other.node).map(Successor::new) else { continue };
             successor.has_other_role = other.role != own.role;
-            if let Some(cache) = self.nodes.cache(other) {
-                successor.cache = Some(cache.load);
-                successor.takes_histories = cache.takes_histories;
-            }
+            successor.cache = self.nodes.cache_load(&other.name, other.epoch);
             successors.push(successor);
         }
 
@@ -199,11 +195,12 @@ impl ReadPlan {
 
     /// What the prefill node is told.
     pub(crate) fn advice(&self, cluster: &Cluster) -> Reads {
-        let mut reads = Reads::default();
-        reads.holder = self.holder.and_then(|(holder, blocks)| Some((source(cluster, holder)?, blocks)));
-        reads.compute_ns_per_token = self.holder_ns_per_token;
-        reads.decode_percent = self.decode_percent.unwrap_or(0);
-        reads
+        Reads {
+            holder: self.holder.and_then(|(holder, blocks)| Some((source(cluster, holder)?, blocks))),
+            compute_ns_per_token: self.holder_ns_per_token,
+            decode_percent: self.decode_percent.unwrap_or(0),
+            ..Reads::default()
+        }
     }
 }
 

@@ -5,8 +5,6 @@
 //! to `None` after each; [`RequestState::deadline`] says when to call [`RequestState::on_time`].
 
 mod attempt;
-#[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
-mod compat;
 mod deaths;
 mod holder;
 pub(crate) mod moving;
@@ -16,40 +14,38 @@ mod report;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
-use millrace_core::ids::{AttemptId, NodeId, RequestId, TokenId};
-use millrace_core::message::{AttemptFailed, ENGINE_FAILED, FailKind, Finish, Hits, Peer, PrefillStats, ScoredToken, TokenOut};
-use millrace_core::route::Speed;
-use millrace_core::route::policy::Fallback;
-use millrace_core::speculate::SpeculationStats;
+use crate::route::Speed;
+use crate::route::policy::Fallback;
+use millrace_types::ids::{AttemptId, NodeId, RequestId, TokenId};
+use millrace_types::message::{AttemptFailed, FailKind, Finish, Hits, Peer, PrefillStats, ScoredToken, TokenOut};
+use millrace_types::speculate::SpeculationStats;
 use tracing::info;
 
 use super::history::Cause;
-use super::migrate::LOG;
+use super::log_targets;
 use super::types::{ATTEMPTS_MAX, FailureKind, NodeEvent, Output, REQUEST_BUDGET, RequestSpec, RequestStats, Usage};
 use crate::failure::FailureReason;
 pub use attempt::Running;
-#[allow(deprecated)]
-pub use compat::{Effect, Request};
 pub(crate) use deaths::Death;
 pub use report::REPORT_WAIT_MAX;
 
 /// An attempt whose first token takes longer is broken, unless it was predicted to take more than a quarter of that: a long prompt may queue,
 /// and machines are slow.
-pub const FIRST_TOKEN_WAIT_MAX: Duration = Duration::from_secs(180);
+pub(crate) const FIRST_TOKEN_WAIT_MAX: Duration = Duration::from_secs(180);
 /// It gets this much more for each token of an image. No prediction includes the encoder, which may take minutes on a busy CPU.
 const IMAGE_TOKEN_WAIT: Duration = Duration::from_secs(1);
 /// An attempt whose next token takes longer is broken, unless a step is predicted to take more than a quarter of that.
-pub const NEXT_TOKEN_WAIT_MAX: Duration = Duration::from_secs(60);
+pub(crate) const NEXT_TOKEN_WAIT_MAX: Duration = Duration::from_secs(60);
 /// An answer whose tokens all come in time still ends by then: nodes drop what is older, should nobody have told them that it is over.
 pub const ANSWER_WAIT_MAX: Duration = Duration::from_secs(24 * 3600);
 /// Tokens come over two links, so a later one may overtake; a hole that stays longer is a broken attempt.
-pub const GAP_WAIT_MAX: Duration = Duration::from_secs(5);
+pub(crate) const GAP_WAIT_MAX: Duration = Duration::from_secs(5);
 /// Tokens that may overtake a missing one.
-pub const EARLY_TOKENS_MAX: usize = 256;
+pub(crate) const EARLY_TOKENS_MAX: usize = 256;
 /// How long a request without a usable node waits for one, unless a node that holds its lease is only late.
 pub const NODES_WAIT_MAX: Duration = Duration::from_secs(10);
 /// How long a request that finds every pool full waits for room, unless a node has work whose end will make some.
-pub const ROOM_WAIT_MAX: Duration = Duration::from_secs(60);
+pub(crate) const ROOM_WAIT_MAX: Duration = Duration::from_secs(60);
 /// First and longest pause before the next try to place; it doubles in between.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
 
@@ -76,7 +72,6 @@ pub struct Expected {
 
 /// What the driver has to do, in order.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub enum Action {
     /// Hand this to the client.
     Deliver(Output),
@@ -85,7 +80,7 @@ pub enum Action {
     /// Confirm to this node that its trial of the attempt is noted.
     BeginTrial(Peer, AttemptId),
     /// Send this step of a live migration to the node that decodes the attempt.
-    Migrate(Peer, AttemptId, millrace_core::message::Migration),
+    Migrate(Peer, AttemptId, millrace_types::message::Migration),
     /// Find nodes for the next attempt and call [`RequestState::placed`] or [`RequestState::unplaced`].
     Place,
 }
@@ -143,7 +138,7 @@ pub struct RequestState {
     usage: Usage,
     hits: Option<Hits>,
     /// Of the last attempt that computed the prompt.
-    pub(crate) load_waits: millrace_core::message::LoadWaits,
+    pub(crate) load_waits: millrace_types::message::LoadWaits,
     speculation: SpeculationStats,
     /// What the queue has charged for it. Set when it ends.
     pub(crate) engine_us: u64,
@@ -279,7 +274,7 @@ impl RequestState {
     }
 
     /// Time left for the answer, as nodes are told. They order their queues by it, so it counts from the beginning for all.
-    pub fn time_left(&self, now: Instant) -> Duration {
+    pub(crate) fn time_left(&self, now: Instant) -> Duration {
         (self.started + ANSWER_WAIT_MAX).saturating_duration_since(now)
     }
 
@@ -431,7 +426,7 @@ impl RequestState {
             NodeEvent::Migration(attempt, step) => self.on_migration(now, (attempt, from), &step),
             NodeEvent::Failed(failed) => {
                 let attempt = failed.attempt;
-                info!(target: LOG, %attempt, node = %from, kind = ?failed.kind, detail = failed.detail, "an attempt failed");
+                info!(target: log_targets::RUN, %attempt, node = %from, kind = ?failed.kind, detail = failed.detail, "an attempt failed");
                 self.failed(now, from, failed);
                 self.unreported.take_if(|unreported| unreported.id == attempt && unreported.prefill.node == from);
             }
@@ -521,7 +516,7 @@ impl RequestState {
         RequestStats { usage, hits, fallback: self.fallback, speculation: self.speculation, engine_us, charged_us }
     }
 
-    /// Nodes of release 0.8 and older measure no engine time, so the queue's price stands for it.
+    /// Nodes report engine time with their tokens. For a request that has had none, the queue's price stands for it.
     pub(crate) const fn stated_engine_us(&self) -> u64 {
         if self.measured_us > 0 { self.measured_us } else { self.engine_us }
     }
@@ -547,24 +542,22 @@ impl RequestState {
     fn failed(&mut self, now: Instant, from: NodeId, failed: AttemptFailed) {
         let Some(running) = self.running.as_ref().filter(|running| running.is(failed.attempt, from)) else { return };
         let AttemptFailed { kind, detail, .. } = failed;
-        self.holders.peer_failures += u16::from(kind == FailKind::PeerLost);
+        self.holders.peer_failures += u16::from(matches!(kind, FailKind::PeerLost | FailKind::FetchFailed));
         match kind {
             FailKind::Deadline => self.fail(FailureKind::Deadline, detail),
-            FailKind::BadTicket => self.fail(FailureKind::Rejected, detail),
+            FailKind::BadTicket => self.fail_for(FailureKind::Rejected, FailureReason::of_rejection(&detail), detail),
             FailKind::NoRoom => {
                 self.interrupt_trial();
                 self.last_served = now;
                 self.stop_attempt();
                 self.unplaced(now, true, detail);
             }
-            FailKind::TooLarge => self.outgrown(now, detail),
+            FailKind::TooLarge | FailKind::ImageMemory => self.outgrown(now, kind, detail),
             // The node is sound. The gateway has noted the pair, or waits for the holder.
-            FailKind::PeerLost if FailureReason::of(&detail) == Some(FailureReason::FetchFailed) => {
-                self.interrupted(now, None, &detail)
-            }
+            FailKind::FetchFailed => self.interrupted(now, None, &detail),
             _ => {
                 let suspect = running.suspect(from, kind);
-                let is_reported = kind == FailKind::Stopping && detail == ENGINE_FAILED;
+                let is_reported = kind == FailKind::EngineDied;
                 if let Some(node) = suspect.filter(|_| is_reported || kind == FailKind::PeerLost) {
                     self.note_death(now, node, is_reported);
                 }
@@ -585,12 +578,15 @@ impl RequestState {
 
     /// A pool of the attempt could never hold it; whose it is the sender of a hand-over does not say. Larger ones may: when all that were
     /// asked have refused, that is the answer, or its end.
-    fn outgrown(&mut self, now: Instant, detail: String) {
+    fn outgrown(&mut self, now: Instant, kind: FailKind, detail: String) {
         let asked = self.running.iter().flat_map(|r| std::iter::once(&r.prefill).chain(&r.decode)).map(|peer| peer.node);
         let asked: Vec<NodeId> = asked.collect();
         self.failures += 1;
         let none_left = self.failures >= ATTEMPTS_MAX || asked.iter().all(|node| self.avoid.contains(node));
         self.stop_attempt();
+        if none_left && kind == FailKind::ImageMemory {
+            return self.refuse(FailureReason::ImageMemory, &detail);
+        }
         if none_left {
             return self.end_too_large(now, detail);
         }
@@ -600,8 +596,7 @@ impl RequestState {
 
     /// No node holds it. An output that has begun ends here.
     pub(crate) fn end_too_large(&mut self, now: Instant, detail: String) {
-        let begun = self.delivered() > 0 && FailureReason::of(&detail) != Some(FailureReason::ImageMemory);
-        if begun { self.finish(now, Finish::Length) } else { self.fail(FailureKind::TooLarge, detail) }
+        if self.delivered() > 0 { self.finish(now, Finish::Length) } else { self.fail(FailureKind::TooLarge, detail) }
     }
 
     /// A node of the running attempt is lost, or is not the one that the ticket means any more.
@@ -632,7 +627,9 @@ impl RequestState {
     }
 
     pub(crate) fn refuse(&mut self, reason: FailureReason, explanation: &str) {
-        self.cancel(reason.kind(), &reason.detail(explanation));
+        if !self.ended {
+            self.fail_for(reason.kind(), Some(reason), reason.detail(explanation));
+        }
     }
 
     /// As [`Self::broken`] for a node that may only be late, so the request keeps its last attempt. Nodes that prove dead count in
@@ -684,8 +681,12 @@ impl RequestState {
     }
 
     fn fail(&mut self, kind: FailureKind, detail: String) {
+        self.fail_for(kind, None, detail);
+    }
+
+    fn fail_for(&mut self, kind: FailureKind, reason: Option<FailureReason>, detail: String) {
         self.stop_attempt();
-        self.end(Output::Failed { kind, detail });
+        self.end(Output::Failed { kind, reason, detail });
     }
 
     fn end(&mut self, last: Output) {

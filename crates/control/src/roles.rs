@@ -2,8 +2,6 @@
 //!
 //! All of it applies under `--route auto` only. See `docs/design/deadlines.md`.
 
-#[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
-mod compat;
 mod cores;
 mod demand;
 mod working_set;
@@ -11,15 +9,14 @@ mod working_set;
 use std::sync::Arc;
 use std::time::Instant;
 
-use millrace_core::cluster::{Cluster, Config, Node};
-use millrace_core::message::{Assignment, Peer, Role, RoleReport};
-use millrace_core::planted::{RoleBug, planted_role};
-use millrace_core::route::policy::Policy;
-use millrace_core::route::split::Split;
-use millrace_core::route::{Candidate, Slo};
+use crate::route::Candidate;
+use crate::route::policy::Policy;
+use crate::route::split::Split;
+use millrace_cluster::cluster::{Cluster, Config, Node, Setting};
+use millrace_types::message::{Assignment, Peer, Role, RoleReport};
+use millrace_types::planted::{Bug, planted};
+use millrace_types::slo::Slo;
 
-#[allow(deprecated)]
-pub use compat::Balancer;
 use demand::Queued;
 pub use demand::{Demand, Member};
 use working_set::{Caches, PoolSizes};
@@ -27,7 +24,6 @@ use working_set::{Caches, PoolSizes};
 use crate::gateway::Gateway;
 use crate::models::Served;
 use crate::request::RequestState;
-use crate::settings::FLEX_SCALING;
 
 /// A sequence looks for a better node once in so many tokens, and moves only if it may have twice as many left.
 const RELIEF_TOKENS: u32 = 8;
@@ -39,7 +35,6 @@ const SLOW_FACTOR: u64 = 8;
 
 /// The two pools of one model.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Pools {
     pub demand: Demand,
     prefill_nodes: usize,
@@ -67,7 +62,7 @@ impl Pools {
 }
 
 impl Gateway {
-    /// What a node last reported of its role; `None` for a node of release 0.1, and under a baseline policy.
+    /// What a node last reported of its role; `None` before its first report, and under a baseline policy.
     pub fn role_report(&self, node: &Node) -> Option<RoleReport> {
         self.nodes.role_report(&node.name, node.epoch).filter(|_| self.routing.policy() == Policy::Auto)
     }
@@ -94,7 +89,7 @@ impl Gateway {
         let (nodes, members): (Vec<&Node>, Vec<Member>) = self.members(now, &cluster).unzip();
         let prefill_nodes = nodes.iter().filter(|node| self.role_of(node) == Role::Prefill).count();
         let mut demand = Demand::of(&members, tpot_slo_us(cluster.config().slo()));
-        if !FLEX_SCALING.is_on(&cluster) {
+        if !cluster.config().is_on(Setting::FlexScaling) {
             let running: u64 = queue.tenants.values().map(|tenant| tenant.running).sum();
             demand = demand.share(running - queue.flex.running, running);
             queued.requests -= queue.flex.waiting;
@@ -116,7 +111,7 @@ impl Gateway {
         caches
     }
 
-    /// The usable nodes. One that reports no role counts as pinned, and as fully used while it has work.
+    /// The usable nodes. One that has not reported its role yet counts as pinned, and as fully used while it has work.
     fn members<'a>(&'a self, now: Instant, cluster: &'a Cluster) -> impl Iterator<Item = (&'a Node, Member)> {
         self.pool(cluster).filter(move |node| self.nodes.is_usable(now, node)).filter_map(move |node| {
             let load = self.nodes.seen(now, &node.name, node.epoch)?.load;
@@ -140,13 +135,9 @@ impl Gateway {
         self.may_decode(node) && !is_prefill_rank
     }
 
-    /// Gives each node its role for the next request. Roles stay as certified, and there is no split, while a node of an older release is
-    /// usable: those report no work, and the oldest send KV only to a decode certificate.
+    /// Gives each node its role for the next request. Roles stay as certified, and there is no split, while a usable node has not
+    /// reported its work or a phase has not been timed.
     pub(crate) fn assign_roles(&self, now: Instant, config: &Config, nodes: &mut [Candidate]) -> Option<Split> {
-        if planted_role(RoleBug::OlderNodeForgotten) {
-            let work = nodes.iter().find_map(|node| node.work);
-            nodes.iter_mut().for_each(|node| node.work = node.work.or(work));
-        }
         let layout = &self.model.layout;
         let block = [layout.block_tokens.into(), layout.block_bytes() as u64];
         self.served.splitter.lock().assign(self.routing.time(now), nodes, tpot_slo_us(config.slo()), block)
@@ -162,7 +153,7 @@ impl Gateway {
         let cluster = self.cluster.read();
         let decode = assignment.ticket.decode.as_ref().and_then(|peer| cluster.node(peer.node));
         assignment.decodes_on_prefill_node =
-            decode.is_some_and(|node| node.role == Role::Prefill) && !planted_role(RoleBug::DialedByCurrentRole);
+            decode.is_some_and(|node| node.role == Role::Prefill) && !planted(Bug::DialedByCurrentRole);
         assignment.waited_us = request.elapsed_us(now);
         if self.routing.policy() != Policy::Auto {
             return;

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use millrace_core::sampling::mix;
+use millrace_types::sampling::mix;
 
 /// How long after a prompt's first sample further ones share its turn. By then its node has reported it to all gateways.
 const TOGETHER: Duration = Duration::from_millis(500);

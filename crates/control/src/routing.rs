@@ -1,19 +1,19 @@
 //! What this gateway has learned for its next decisions: how far predictions were off, which prefixes are hot, what it decided before.
-//! The rules are `millrace_core::route`'s; here are their locks, their clock and their counters.
+//! The rules are `crate::route`'s; here are their locks, their clock and their counters.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use millrace_core::ids::{BlockHash, NodeId, Time};
-use millrace_core::route::correct::Corrections;
-use millrace_core::route::hot::{Hot, HotPrefixes};
-use millrace_core::route::policy::Policy;
-use millrace_core::route::{Decision, NodeView};
+use crate::route::correct::Corrections;
+use crate::route::hot::{Hot, HotPrefixes};
+use crate::route::policy::Policy;
+use crate::route::{Decision, NodeView};
+use millrace_types::ids::{BlockHash, NodeId, Time};
 use parking_lot::Mutex;
 
 use super::decisions::Decisions;
-use super::observe::Learned;
+use super::observe::{BeliefCounts, Learned};
 use super::quarantine::Quarantine;
 use super::queue::Queues;
 use super::reads::StoredPrompts;
@@ -22,19 +22,6 @@ use super::reads::StoredPrompts;
 const COPY_SHOWS_AFTER: Duration = Duration::from_secs(1);
 /// A copy that takes longer is no longer believed in.
 const COPY_WAIT_MAX: Duration = Duration::from_secs(60);
-
-/// Blocks that were believed to be cached where requests went and that were, since the start.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct BeliefCounts {
-    /// Believed, where prompts are computed.
-    pub prefill_belief: u64,
-    /// Found there.
-    pub prefill_found: u64,
-    /// Believed, where answers are decoded after a hand-over.
-    pub decode_belief: u64,
-    /// Found there.
-    pub decode_found: u64,
-}
 
 /// See the module.
 pub struct Routing {

@@ -44,7 +44,6 @@ impl Stalls {
     }
 }
 
-#[doc(hidden)]
 impl Gateway {
     /// Says that the threads which serve requests keep up, and lets the queues act on the time.
     pub fn tick(&self, now: Instant) {

@@ -6,20 +6,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use millrace_core::ids::Epoch;
+use millrace_types::ids::Epoch;
 
 use crate::gateway::Gateway;
 use crate::models::Served;
 use crate::types::DEFAULT_TENANT;
 
 /// Requests that one gateway holds for one model. A tenant may add one while it has fewer than there are places left.
-pub const HELD_MAX: usize = 1024;
+pub(crate) const HELD_MAX: usize = 1024;
 /// A node that the log lists as up becomes usable or loses its lease within this time. If not, this gateway is cut off from it.
 const UNHEARD_MAX: Duration = Duration::from_secs(15);
 
 /// The operator's settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ScaleToZero {
     /// A request waits this long for a model's first node.
     pub timeout: Duration,
@@ -36,7 +35,6 @@ impl ScaleToZero {
 
 /// Whether a model's requests go to the router.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Availability {
     /// They do, and are refused there if the model has no usable node.
     Routed,
@@ -123,7 +121,7 @@ impl Gateway {
     }
 
     /// Whether requests for some model wait for its first node, so that the gateway is ready without one.
-    pub fn holds_requests(&self, now: Instant) -> bool {
+    pub(crate) fn holds_requests(&self, now: Instant) -> bool {
         self.models.iter().any(|served| self.availability(now, served) != Availability::Routed)
     }
 

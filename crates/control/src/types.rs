@@ -5,20 +5,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use millrace_core::cluster::Cluster;
-use millrace_core::identity::TenantKey;
-use millrace_core::ids::{AttemptId, NodeId, TokenId};
-use millrace_core::message::{
-    AttemptFailed, ENGINE_FAILED, Finish, HandoverStats, Hits, Options, PRIORITY_STEP_US, PrefillStats, ScoredToken, Scores, Trial,
+use crate::route::policy::Fallback;
+use millrace_cluster::cluster::Cluster;
+use millrace_types::identity::TenantKey;
+use millrace_types::ids::{AttemptId, NodeId, TokenId};
+use millrace_types::message::{
+    AttemptFailed, FailKind, Finish, HandoverStats, Hits, Options, PrefillStats, ScoredToken, Scores, Trial,
 };
-use millrace_core::route::policy::Fallback;
-use millrace_core::sampling::Sampling;
+use millrace_types::sampling::Sampling;
 
 use crate::hash_cache::HashCache;
-use crate::history::Outline;
-
-#[allow(deprecated)]
-pub use crate::compat::{Delivered, Event, Explanation, Prompt};
 
 /// Requests that one replica runs at a time; one more gets [`SubmitError::NoCapacity`].
 pub const REQUESTS_MAX: usize = 4096;
@@ -27,17 +23,9 @@ pub const REQUEST_BUDGET: Duration = Duration::from_secs(600);
 /// Attempts of one request that fail without progress in between, or nodes that die under it, before it fails;
 /// a refusal for lack of room does not count, it costs time.
 pub const ATTEMPTS_MAX: u16 = 4;
-/// Begins the detail of a request that waited at the gateway and is refused for its SLO.
-#[doc(hidden)]
-pub const SLO_MISSED_PREFIX: &str = "the SLO cannot be met: ";
-/// Begins the detail of a new session that has waited in vain for the cluster to have capacity.
-#[doc(hidden)]
-pub const SESSIONS_FULL_PREFIX: &str = "the cluster cannot take another session: ";
-/// `Retry-After` of that refusal, in seconds. Capacity comes free only as sessions end.
-#[doc(hidden)]
+/// `Retry-After` for a new session that has waited in vain for capacity, in seconds. Capacity comes free only as sessions end.
 pub const SESSION_RETRY_AFTER_S: u32 = 15;
 /// Precedes the predicted wait at the end of a refusal's text, as in `; try again in 12 s`. Codex reads the wait from these words.
-#[doc(hidden)]
 pub const RETRY_ADVICE: &str = "; try again in ";
 /// Bytes of a request's cache salt.
 pub const CACHE_SALT_BYTES_MAX: usize = 256;
@@ -46,7 +34,6 @@ pub const DEFAULT_TENANT: &str = "default";
 
 /// A tokenized request: all that the gateway is asked for. It goes unchanged from the HTTP handler to placement.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct RequestSpec {
     /// From the authenticated caller; see [`DEFAULT_TENANT`].
     pub tenant: String,
@@ -54,7 +41,7 @@ pub struct RequestSpec {
     pub tenant_key: Option<TenantKey>,
     /// Set if the caller has sent an API key. The request ends if that is revoked before its first token.
     pub key_check: Option<KeyCheck>,
-    /// The prompt; not empty, and with `sampling.max_new` at most [`millrace_core::message::TOKENS_MAX`].
+    /// The prompt; not empty, and with `sampling.max_new` at most [`millrace_types::message::TOKENS_MAX`].
     pub tokens: Vec<TokenId>,
     /// How to sample.
     pub sampling: Sampling,
@@ -85,22 +72,31 @@ pub struct RequestSpec {
     /// Hash of the session id that the client sent, or 0.
     pub session: u64,
     /// The same of the session that started this one, or 0.
-    #[doc(hidden)]
     pub parent_session: u64,
     /// Shared by the inputs or choices of one client's request.
     pub admission: Option<Admission>,
     /// The parts of a chat, for explaining a cache miss.
-    #[doc(hidden)]
     pub outline: Option<Arc<Outline>>,
     /// Where the block hashes of earlier prompts are kept. Without it, every block is hashed.
-    #[doc(hidden)]
     pub hash_cache: Option<HashCache>,
     /// Shared with the caller, for a request that may wait for session admission.
-    #[doc(hidden)]
     pub session_hold: Option<SessionHold>,
     /// Tells the caller how much of what `options.retain` asks is kept.
-    #[doc(hidden)]
     pub retained: Option<Retained>,
+}
+
+/// Hashes of the parts of a chat. They have no key yet, so they are not kept beyond their request.
+#[derive(Clone, Debug, Default)]
+pub struct Outline {
+    pub tools: u64,
+    /// The same for any order of the tools.
+    pub tool_set: u64,
+    /// The system messages at the start.
+    pub system: u64,
+    /// What else the template gets.
+    pub settings: u64,
+    /// Each of the other messages.
+    pub messages: Vec<u64>,
 }
 
 /// Says whether a request's API key is still valid. It is a function because keys also come from a file, which only the process can read.
@@ -118,7 +114,6 @@ impl std::fmt::Debug for KeyCheck {
 pub struct Admission(Arc<AtomicBool>);
 
 /// What the gateway and its caller tell each other about a request's wait for session admission. Clones share it.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default)]
 pub struct SessionHold(Arc<parking_lot::Mutex<HoldState>>);
 
@@ -160,7 +155,6 @@ impl SessionHold {
 }
 
 /// The leading tokens of a prompt that are kept as its client has asked. Clones share the number, which is final with the first token.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct Retained(Arc<AtomicU32>);
 
@@ -233,7 +227,6 @@ impl RequestSpec {
     }
 
     /// A new request without options, for up to `max_new` tokens of greedy sampling.
-    #[doc(hidden)]
     #[must_use]
     pub fn greedy(tenant: String, tokens: Vec<TokenId>, max_new: u32) -> Self {
         let sampling = Sampling { temperature: 0.0, top_p: 1.0, top_k: 0, seed: 0, max_new, eos: Vec::new(), ignore_eos: false };
@@ -243,35 +236,26 @@ impl RequestSpec {
 
 /// Largest magnitude of a priority.
 pub const PRIORITY_MAX: i32 = 1000;
-/// One level of priority counts as this much waiting, so no level starves.
-pub const PRIORITY_STEP: Duration = Duration::from_micros(PRIORITY_STEP_US);
 
 /// The part of a [`RequestSpec`] that an API adapter reads from optional fields.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Extras {
     /// Sent to the nodes with each ticket.
     pub options: Options,
     /// Lower values are scheduled earlier and preempted later.
     pub priority: i32,
-    /// The nodes of another sample of the same prompt. The first attempt runs there too, so that the prompt is computed once.
-    pub beside: Vec<NodeId>,
     /// See [`RequestSpec::is_flex`].
     pub is_flex: bool,
     /// See [`RequestSpec::outline`].
-    #[doc(hidden)]
     pub outline: Option<Arc<Outline>>,
     /// The earlier response whose prompt the client wants this one compared with.
-    #[doc(hidden)]
     pub compared: Option<u128>,
     /// See [`RequestSpec::retained`].
-    #[doc(hidden)]
     pub retained: Retained,
 }
 
 /// What a node says about an attempt.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub enum NodeEvent {
     /// Before the first token, if any of the prompt came from storage or from another node.
     Hits(AttemptId, Hits),
@@ -284,7 +268,7 @@ pub enum NodeEvent {
     /// The trial of a suspect is next on that node, or has ended.
     Trial(AttemptId, Trial),
     /// A step of its live migration off that node.
-    Migration(AttemptId, millrace_core::message::Migration),
+    Migration(AttemptId, millrace_types::message::Migration),
 }
 
 impl NodeEvent {
@@ -304,7 +288,7 @@ impl NodeEvent {
         match self {
             // After an attempt's first token, its decode node is the one that computes it.
             Self::Token(scored) => scored.token.prefill.is_some(),
-            Self::Failed(failed) => failed.detail == ENGINE_FAILED,
+            Self::Failed(failed) => failed.kind == FailKind::EngineDied,
             other => matches!(other, Self::Trial(..)),
         }
     }
@@ -312,7 +296,6 @@ impl NodeEvent {
 
 /// What the client of a request gets, in order. `Finished` or `Failed` is the last.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub enum Output {
     /// The prompt is computed; comes once, before the first token.
     Prefilled {
@@ -339,6 +322,8 @@ pub enum Output {
     Failed {
         /// Why.
         kind: FailureKind,
+        /// The cause within that kind, if the client is told them apart.
+        reason: Option<crate::failure::FailureReason>,
         /// For the client.
         detail: String,
     },
@@ -346,7 +331,6 @@ pub enum Output {
 
 impl Usage {
     /// The prompt tokens that the attempt with the first token found cached. After a retry, `cached_tokens` is the first attempt's.
-    #[doc(hidden)]
     #[must_use]
     pub fn found_tokens(&self) -> u32 {
         self.timings.prefill.as_ref().map_or(self.cached_tokens, |stats| stats.cached_tokens.min(self.prompt_tokens))
@@ -355,7 +339,6 @@ impl Usage {
 
 /// How a request was served.
 #[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct RequestStats {
     /// Token counts and timings.
     pub usage: Usage,
@@ -364,7 +347,7 @@ pub struct RequestStats {
     /// Why the last attempt ran aggregated under `--route split`.
     pub fallback: Option<Fallback>,
     /// The drafts behind the tokens that this gateway has delivered, from all attempts.
-    pub speculation: millrace_core::speculate::SpeculationStats,
+    pub speculation: millrace_types::speculate::SpeculationStats,
     /// Its share of the nodes' step time, in microseconds.
     pub engine_us: u64,
     /// The predicted engine time that the queue has charged its tenant, in microseconds. Weights divide this.
@@ -449,9 +432,12 @@ pub enum SubmitError {
         /// For `Retry-After`, seconds.
         retry_after_s: u32,
     },
-    /// A limit of its tenant refuses it (429). The text is that of a [failure](crate::failure::FailureReason::OverLimit).
+    /// A limit of its tenant refuses it (429).
     #[error("{0}")]
     OverLimit(String),
+    /// Nodes were lost under an equal request, so it may be sent again only after a wait (503).
+    #[error("{0}")]
+    Suspended(String),
     /// No node can serve it now (503).
     #[error("no node can serve the request: {detail}")]
     NoNodes {

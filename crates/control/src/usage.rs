@@ -1,4 +1,4 @@
-//! A gateway's usage on its way into the log (`millrace_core::cluster::usage`).
+//! A gateway's usage on its way into the log (`millrace_cluster::cluster::usage`).
 //!
 //! Sums are sealed into numbered reports, which are proposed in order until the log has answered. A sealed report never changes, so
 //! it can be proposed again after a timeout or a restart, and still counts once.
@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use millrace_core::cluster::usage::{Account, Amounts, DAYS_MAX, Quantity, REPORT_ROWS_MAX, Report};
-use millrace_core::cluster::{Cluster, Node};
-use millrace_core::identity::Owner;
+use millrace_cluster::cluster::usage::{Account, Amounts, DAYS_MAX, Quantity, REPORT_ROWS_MAX, Report};
+use millrace_cluster::cluster::{Cluster, Node};
+use millrace_types::identity::Owner;
 
 use crate::gateway::Gateway;
 
@@ -69,12 +69,7 @@ impl Outbox {
         for (day, rows) in std::mem::take(&mut self.open) {
             for rows in Vec::from_iter(rows).chunks(REPORT_ROWS_MAX) {
                 self.last_number += 1;
-                let mut report = Report::default();
-                report.reporter = self.reporter;
-                report.number = self.last_number;
-                report.day = day;
-                report.rows = rows.to_vec();
-                self.sealed.push_back(report);
+                self.sealed.push_back(Report { reporter: self.reporter, number: self.last_number, day, rows: rows.to_vec() });
             }
         }
     }
@@ -174,7 +169,7 @@ mod tests {
             let reported = killed.next_report().filter(|_| has_reported);
             let mut cluster = Cluster::new();
             for report in reported.into_iter().chain(saved) {
-                cluster.apply_entry(cluster.applied() + 1, &millrace_core::cluster::Entry::Usage(report));
+                cluster.apply_entry(cluster.applied() + 1, &millrace_cluster::cluster::Entry::Usage(report));
             }
             assert_eq!(cluster.usage()[0].1[&Account::default()].get(Quantity::Requests), expected);
         }

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use millrace_core::cluster::Node;
-use millrace_core::message::{Hello, WeightsAnswer, WeightsQuery, WeightsSource};
+use millrace_cluster::cluster::Node;
+use millrace_types::message::{Hello, WeightsAnswer, WeightsQuery, WeightsSource};
 
 use crate::gateway::Gateway;
 
@@ -33,9 +33,11 @@ impl Downloads {
     pub fn answer(&mut self, gateway: &Gateway, now: Instant, asker: &Hello, query: &WeightsQuery) -> Option<WeightsAnswer> {
         let models = &gateway.models;
         let served = models.named(&query.model).or_else(|| Some(models.first()).filter(|_| models.iter().len() == 1))?;
-        let mut answer = WeightsAnswer::default();
-        answer.model = served.name().into();
-        answer.downloader = self.downloader(now, served.name(), asker, query.claims);
+        let mut answer = WeightsAnswer {
+            model: served.name().into(),
+            downloader: self.downloader(now, served.name(), asker, query.claims),
+            ..WeightsAnswer::default()
+        };
         if let Ok(bound) = gateway.bind(served, None) {
             answer.digests = Some((bound.model.weights, bound.model.tokenizer));
             answer.sources = sources(&bound, asker, &query.zone);

@@ -1,4 +1,4 @@
-//! The zones of a cluster as one gateway sees them. What a link between two costs a plan is in `millrace_core::route::zones`.
+//! The zones of a cluster as one gateway sees them. What a link between two costs a plan is in `crate::route::zones`.
 
 mod link;
 
@@ -7,15 +7,16 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
-use millrace_core::cluster::{Cluster, Node};
-use millrace_core::ids::{AttemptId, NodeId};
-use millrace_core::message::{NodeDetails, parse_zone};
-use millrace_core::route::Candidate;
-use millrace_core::route::zones::Zone;
+use crate::route::Candidate;
+use crate::route::zones::Zone;
+use millrace_cluster::cluster::{Cluster, Node};
+use millrace_types::ids::{AttemptId, NodeId};
+use millrace_types::message::{NodeDetails, parse_zone};
 use parking_lot::Mutex;
 
 use crate::gateway::Gateway;
-use crate::place::{LOG, Route};
+use crate::log_targets;
+use crate::place::Route;
 use link::Link;
 
 /// Zones of one model that are told apart. Those whose names sort after them count as the last.
@@ -38,7 +39,6 @@ struct Links(BTreeMap<String, BTreeMap<String, Link>>);
 
 /// One direction between two zones, for operators. The zone of nodes that name none is empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct LinkStatus {
     pub from: String,
     pub to: String,
@@ -130,7 +130,7 @@ impl Gateway {
             return;
         }
         let cluster = self.cluster.read();
-        for sample in samples.iter().take(millrace_core::cluster::NODES_MAX) {
+        for sample in samples.iter().take(millrace_types::limits::NODES_MAX) {
             if let Some(to) = cluster.node_named(&sample.peer).map(|peer| self.zone_of(peer)) {
                 self.routing.zones.change(now, (&details.zone, &to), |link, cap| link.report(now, sample, cap));
             }
@@ -201,7 +201,7 @@ impl Gateway {
             cluster.node(node).and_then(|node| self.nodes.seen(now, &node.name, node.epoch)).is_some_and(|seen| seen.usable())
         };
         if let Some((from, to)) = self.crossing(&cluster, prefill, decode).filter(|_| is_heard(prefill) && is_heard(decode)) {
-            tracing::warn!(target: LOG, from, to, "a KV transfer between two zones failed; avoiding that link");
+            tracing::warn!(target: log_targets::PLACE, from, to, "a KV transfer between two zones failed; avoiding that link");
             self.routing.zones.change(now, (&from, &to), |link, _| link.fail(now));
             self.routing.zones.change(now, (&to, &from), |link, _| link.fail(now));
         }

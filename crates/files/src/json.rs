@@ -28,7 +28,6 @@ pub fn lines(path: &Path) -> Result<impl Iterator<Item = Result<Line, Error>>, E
 }
 
 /// Whether [`lines`] leaves a line out.
-#[doc(hidden)]
 pub fn is_filler(line: &Line) -> bool {
     let text = line.text.trim();
     text.is_empty() || ["#", "//", "```"].iter().any(|mark| text.starts_with(mark))

@@ -3,7 +3,6 @@
 //! [`text`] handles encodings and line ends; [`table`] and [`json`] build on it. A file gives the result of its clean equivalent
 //! or an [`Error`] with line, column and cause. Skipped rows are reported through [`warn`].
 
-#[doc(hidden)]
 pub mod cache;
 pub mod dirs;
 pub mod escape;
@@ -13,9 +12,7 @@ pub mod overwrite;
 pub mod print;
 pub mod table;
 pub mod text;
-#[doc(hidden)]
 pub mod timestamp;
-#[doc(hidden)]
 pub mod units;
 
 use std::fmt::Display;
@@ -24,7 +21,6 @@ use std::path::{Path, PathBuf};
 
 /// Why a file cannot be read.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum Error {
     /// The operating system refused.
     #[error("{}", path.display())]

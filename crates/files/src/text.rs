@@ -76,7 +76,6 @@ pub struct NotText {
 
 /// A line without its terminator.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Line {
     /// Counted from 1.
     pub number: usize,

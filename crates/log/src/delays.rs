@@ -7,7 +7,6 @@ const WINDOW: Duration = Duration::from_secs(60);
 
 /// What has delayed a replica in the last minute.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Delays {
     /// Syncs that took longer than the election timeout.
     pub slow_syncs: usize,

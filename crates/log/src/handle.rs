@@ -234,12 +234,10 @@ impl RaftHandle {
     ///
     /// # Errors
     /// The same.
-    #[doc(hidden)]
     pub async fn commit_index(&self) -> Result<u64, ProposeError> {
         self.ask(|reply| Input::Read { reply, until: Until::Confirmed }).await
     }
 
-    #[doc(hidden)]
     pub fn delays(&self, now: Instant) -> Delays {
         self.shared.delays().summary(now)
     }

@@ -48,7 +48,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-#[doc(hidden)]
 pub use delays::Delays;
 #[cfg(millrace_planted)]
 pub use driver::Planted;

@@ -79,7 +79,6 @@ impl<M: StateMachine> Stepped<M> {
     }
 
     /// Each sync that begins from now on takes this long. The replica's steps go on meanwhile.
-    #[doc(hidden)]
     pub fn delay_syncs(&mut self, delay: Duration) {
         self.driver.syncer = Syncer::Delayed(delay);
     }

@@ -6,7 +6,7 @@
 use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
 use millrace_files::escape;
-use millrace_net::telemetry::tell;
+use millrace_telemetry::tell;
 use serde_json::{Value, json};
 
 use crate::api_client::{ApiArgs, KEY_VARIABLE, Server};
@@ -38,11 +38,9 @@ pub struct AgentConfigArgs {
 
 #[derive(ValueEnum, Clone, Copy, Debug)]
 enum Agent {
-    #[value(alias = "claude")]
     ClaudeCode,
     Codex,
     Opencode,
-    #[value(alias = "qwen")]
     QwenCode,
 }
 

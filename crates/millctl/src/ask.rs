@@ -7,13 +7,14 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use millrace_core::ids::{Epoch, NodeId};
-use millrace_core::message::{Frame, Hello, Message};
+use millrace_admin::{Error, Request};
 use millrace_net::dial::{DialError, Dialer};
 use millrace_net::endpoint::{CloseCode, Endpoint, EndpointConfig};
 use millrace_net::link::{Link, LinkError, LinkReceiver};
 use millrace_net::pki::{Identity, Leaf};
-use serde_json::Value;
+use millrace_types::ids::{Epoch, NodeId};
+use millrace_types::message::{Frame, Hello};
+use serde::de::DeserializeOwned;
 
 use super::cluster_file::ClusterFile;
 use super::context::{Door, Reach};
@@ -60,25 +61,31 @@ impl Asker {
         Ok(Self { endpoint, hello, doors: reach.doors.clone(), link: None, asked: 0 })
     }
 
+    /// Asks, and reads the response that the request names.
+    ///
+    /// # Errors
+    /// [`AskError`].
+    pub async fn ask<Response: DeserializeOwned>(&mut self, request: &Request) -> Result<Response, AskError> {
+        read(&self.ask_encoded(&request.encode(false)).await?)
+    }
+
     /// Asks, over the link there is or a new one to whichever replica answers first. A replica that is lost meanwhile is
     /// replaced once. A change that was made nevertheless may be refused the second time, which the error says.
     ///
     /// # Errors
     /// [`AskError`].
-    pub async fn ask(&mut self, query: &Value) -> Result<Value, AskError> {
+    pub async fn ask_encoded(&mut self, query: &str) -> Result<String, AskError> {
         let mut lost = String::new();
         for _ in 0..2 {
             if self.link.as_ref().is_none_or(|(link, _)| link.is_closed().is_some()) {
                 self.link = Some(self.connect().await?);
             }
             match self.ask_once(query).await {
-                Some(Ok(text)) => {
-                    return serde_json::from_str(&text).map_err(|e| AskError::Refused(format!("the response is not JSON: {e}")));
-                }
-                Some(Err(reason)) if lost.is_empty() => return Err(AskError::Refused(reason)),
-                Some(Err(reason)) => {
-                    let doubt = format!("{reason} (asked twice, since {lost}: the first time may have done it)");
-                    return Err(AskError::Refused(doubt));
+                Some(Ok(response)) => return Ok(response),
+                Some(Err(error)) if lost.is_empty() => return Err(AskError::Refused(Error::decode(&error))),
+                Some(Err(error)) => {
+                    let doubt = format!(" (asked twice, since {lost}: the first time may have done it)");
+                    return Err(AskError::Refused(Error::decode(&error).with_note(&doubt)));
                 }
                 None => lost = self.link.take().map(|(link, _)| format!("{} fell silent", link.peer())).unwrap_or_default(),
             }
@@ -86,14 +93,14 @@ impl Asker {
         Err(AskError::Unavailable(lost))
     }
 
-    async fn ask_once(&mut self, query: &Value) -> Option<Result<String, String>> {
+    async fn ask_once(&mut self, query: &str) -> Option<Result<String, String>> {
         self.asked += 1;
         let asked = self.asked;
         let (link, receiver) = self.link.as_mut()?;
-        link.send_frame(&Message::Query { id: asked, json: query.to_string() }.into()).ok()?;
+        link.send_frame(&Frame::Query { id: asked, json: query.to_string() }).ok()?;
         let answer = async {
             loop {
-                if let Frame::Message(Message::Answer { id, result }) = receiver.receive().await?
+                if let Frame::Answer { id, result } = receiver.receive().await?
                     && id == asked
                 {
                     return Some(result);
@@ -157,6 +164,14 @@ impl Asker {
     }
 }
 
+/// Reads an encoded response.
+pub(super) fn read<Response: DeserializeOwned>(text: &str) -> Result<Response, AskError> {
+    serde_json::from_str(text).map_err(|error| {
+        let message = format!("the response has a format that this millctl does not know; are the versions the same? {error}");
+        AskError::Refused(Error::failed(message))
+    })
+}
+
 /// Where to dial `doors` from. A socket of IPv6 reaches both kinds of addresses, but not every machine has it.
 fn source(doors: &[Door]) -> IpAddr {
     if doors.iter().all(Door::is_near) {
@@ -167,9 +182,9 @@ fn source(doors: &[Door]) -> IpAddr {
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::message::Role;
     use millrace_net::pki::Authority;
-    use serde_json::json;
+    use millrace_types::message::Role;
+    use serde_json::{Value, json};
 
     use super::super::cluster_file::tests::sample;
     use super::*;
@@ -214,19 +229,19 @@ mod tests {
                     model: None,
                 };
                 let (link, mut receiver) = Link::accept(connection, &hello).await.unwrap();
-                let Some(Message::Query { id, .. }) = receiver.recv().await else { panic!("a query") };
+                let Some(Frame::Query { id, .. }) = receiver.receive().await else { panic!("a query") };
                 // An answer to nothing that was asked is passed over.
-                link.send(&Message::Answer { id: id + 7, result: Ok("{}".into()) }).unwrap();
-                link.send(&Message::Answer { id, result: Ok(answer.into()) }).unwrap();
+                link.send_frame(&Frame::Answer { id: id + 7, result: Ok("{}".into()) }).unwrap();
+                link.send_frame(&Frame::Answer { id, result: Ok(answer.into()) }).unwrap();
                 link.drain(Duration::from_secs(5), "enough").await;
             }
         });
-        assert_eq!(asker.ask(&json!({"q": "status"})).await.unwrap(), json!({"n": 1}));
-        assert_eq!(asker.ask(&json!({"q": "status"})).await.unwrap(), json!({"n": 2}));
+        assert_eq!(asker.ask::<Value>(&Request::Status).await.unwrap(), json!({"n": 1}));
+        assert_eq!(asker.ask::<Value>(&Request::Status).await.unwrap(), json!({"n": 2}));
         serving.await.unwrap();
         replica.close("gone").await;
         drop(replica);
-        let error = asker.ask(&json!({"q": "status"})).await.unwrap_err();
+        let error = asker.ask::<Value>(&Request::Status).await.unwrap_err();
         assert_eq!(error.exit(), Exit::Unavailable, "{error}");
     }
 }

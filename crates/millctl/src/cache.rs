@@ -5,12 +5,19 @@ mod report;
 
 use anyhow::Result;
 use clap::{ArgGroup, Subcommand};
-use serde_json::{Value, json};
+use millrace_admin::Request;
+use millrace_admin::cache::{
+    CacheRequest, CacheStat, CachedPrefix, Comparison, Evicted, Lookup, NodeCache, NodeEviction, NodeVerification, Prefix,
+    StorageFault, Tier, TopPrefixes, Verification,
+};
+use millrace_admin::pins::{Holding, Pin, PinList, Pinned, Unpinned};
+use millrace_admin::prompt::ApiRefusal;
+use millrace_admin::sessions::Sessions;
 
 use super::exit::Exit;
 use super::output::{Ask, Change, Line};
-use super::prompt::{OfModel, Prompt, PromptForm, check_size, json_or_file};
-use super::table::{Cell, Column, Page, Tone, cell, column, failure, list, text, warning, wide, word};
+use super::prompt::{OfModel, Prompt, PromptForm, within_limit};
+use super::table::{Cell, Field, Page, Tone, cell, joined, optional, or_dash, problem, size, unwanted, variant, word};
 
 #[derive(Subcommand, Debug)]
 pub enum Cache {
@@ -134,255 +141,240 @@ pub enum Cache {
 
 pub async fn run(command: Cache) -> Result<()> {
     match command {
-        Cache::Stat { model, ask } => ask.show(model.select(json!({"q": "cache_stat"})), stat).await,
-        Cache::Lookup { prompt, request: None, .. } => prompt.ask.show(prompt.query("cache_lookup")?, lookup).await,
-        Cache::Lookup { prompt, request: Some(request), api } => lookup_request(&prompt, &request, api.as_deref()).await,
+        Cache::Stat { model, ask } => ask.show(Request::CacheStat { model: model.model }, stat).await,
+        Cache::Lookup { prompt, request: None, .. } => prompt.ask.show(prompt.request(Request::CacheLookup)?, lookup).await,
+        Cache::Lookup { prompt, request: Some(body), api } => {
+            let page = if api.is_some() { lookup } else { lookup_with_assumed_api };
+            prompt.ask.show(prompt.request_of_body(&body, api, Request::CacheLookupRequest)?, page).await
+        }
         Cache::Report(args) => report::run(args).await,
         Cache::Record(args) => record::run(args).await,
         Cache::Pin { model, form, tenant, label, ttl, change } => {
-            let mut query = json!({"q": "cache", "op": "pin", "tenant": tenant, "label": label, "ttl_s": ttl});
-            form.write(&mut query)?;
-            change.apply("pin the blocks of the prompt", model.select(query), pinned).await
+            let pin = CacheRequest::Pin { prompt: form.read(tenant, model.model)?, label, ttl_s: ttl };
+            change.apply("pin the blocks of the prompt", within_limit(Request::Cache(pin))?, pinned).await
         }
         Cache::Unpin { pin, change } => {
-            change.apply(&format!("take pin {pin} back"), json!({"q": "cache", "op": "unpin", "pin": pin}), pinned).await
+            change.apply(&format!("take pin {pin} back"), Request::Cache(CacheRequest::Unpin { pin }), unpinned).await
         }
-        Cache::Pins { model, ask } => ask.show(model.select(json!({"q": "cache", "op": "pins"})), pins).await,
+        Cache::Pins { model, ask } => ask.show(Request::Cache(CacheRequest::Pins { model: model.model }), pins).await,
         // A dry run asks the nodes too: they count what they would drop.
         Cache::Evict { model, prompt, tokens, messages, all, tenant, node, change } => {
-            let dry_run = change.dry_run;
-            let mut query = json!({"q": "cache", "op": "evict", "all": all, "tenant": tenant, "node": node, "dry_run": dry_run});
-            PromptForm { prompt, tokens, messages }.write(&mut query)?;
-            let query = model.select(query);
-            let answer = Line::with(&change.which, async |line| line.ask(&query).await).await?;
+            let prompt = PromptForm { prompt, tokens, messages }.read(tenant, model.model)?;
+            let request = within_limit(Request::Cache(CacheRequest::Evict { prompt, all, node, dry_run: change.dry_run }))?;
+            let answer: Evicted = Line::ask_once(&change.which, &request).await?;
             change.shape.print(&answer, &evicted(&answer))?;
-            let silent = list(&answer["nodes"]).iter().filter(|node| !node["error"].is_null());
-            let silent: Vec<String> = silent.map(|node| text(&node["name"])).collect();
+
+            let silent = Vec::from_iter(answer.nodes.iter().filter(|node| node.error.is_some()).map(|node| node.name.as_str()));
             if silent.is_empty() { Ok(()) } else { Err(Exit::Degraded.error(format!("not applied on {}", silent.join(", ")))) }
         }
         Cache::Verify { model, node, ask } => {
-            let query = model.select(json!({"q": "cache", "op": "verify", "node": node}));
-            let found = ask.show_of(async |line: &mut Line| line.ask(&query).await, verified).await?;
+            let request = Request::Cache(CacheRequest::Verify { model: model.model, node });
+            let found = ask.show_of(async |line: &mut Line| line.ask(&request).await, verified).await?;
             // One that was too busy to look says nothing against its cache.
-            let sick = list(&found["nodes"]).iter().any(|node| node["clean"] != true && node["error"].is_null());
-            match found["clean"] == true {
+            let sick = found.nodes.iter().any(|node| !node.clean && node.error.is_none());
+            match found.clean {
                 true => Ok(()),
                 false if sick => Err(Exit::Degraded.error("cache verification found errors")),
                 false => Err(Exit::Degraded.error("not every node could be verified")),
             }
         }
         Cache::TopPrefixes { model, limit, ask } => {
-            ask.show(model.select(json!({"q": "cache", "op": "top_prefixes", "limit": limit})), top_prefixes).await
+            let request = CacheRequest::TopPrefixes { model: model.model, limit: Some(limit), own: false };
+            ask.show(Request::Cache(request), top_prefixes).await
         }
     }
 }
 
-async fn lookup_request(prompt: &Prompt, request: &str, api: Option<&str>) -> Result<()> {
-    let mut query = prompt.query("cache_lookup_request")?;
-    query["request"] = json!(json_or_file(request)?);
-    query["api"] = json!(api);
-    check_size(&query)?;
-    let question = async |line: &mut Line| {
-        let found = line.ask(&query).await?;
-        if api.is_some() && found["api"].is_null() {
-            return Err(Exit::Failed.error("--api: this coordinator is too old to apply it; upgrade the cluster"));
-        }
-        Ok(found)
-    };
-    let page = |found: &Value| if api.is_some() { lookup(found) } else { with_assumed_api(lookup(found), found) };
-    prompt.ask.show_of(question, page).await.map(drop)
-}
-
-pub(super) fn with_assumed_api(mut page: Page, found: &Value) -> Page {
-    if let Some(api) = found["api"].as_str() {
+/// Says which API a coordinator has guessed for a body, and which one it has tried before.
+pub(super) fn with_assumed_api(mut page: Page, api: Option<&str>, refused: Option<ApiRefusal>) -> Page {
+    if let Some(api) = api {
         page = page.line(format_args!("assumed the {api} API; --api names another"));
     }
-    let refused = &found["refused"];
-    if refused.is_object() {
-        page = page.line(format_args!("the {} API refuses this body: {}", text(&refused["api"]), text(&refused["message"])));
+    if let Some(ApiRefusal { api, message }) = refused {
+        page = page.line(format_args!("the {api} API refuses this body: {message}"));
     }
     page
 }
 
-const INDEXED: &[Column] = &[
-    column("NODE", "name"),
-    column("BLOCKS", "blocks"),
-    column("SEQ", "seq"),
-    column("REFUSED", "refused").by(warning),
-    wide("DIGEST", "digest"),
-    wide("MODEL", "model"),
+const INDEXED: &[Field<NodeCache>] = &[
+    Field::new("NODE", |node| cell(&node.name)),
+    Field::new("BLOCKS", |node| cell(node.blocks)),
+    Field::new("SEQ", |node| cell(node.seq)),
+    Field::new("REFUSED", |node| unwanted(node.refused)),
+    Field::wide("DIGEST", |node| cell(&node.digest)),
+    Field::wide("MODEL", |node| cell(&node.model)),
 ];
 
 /// What the index holds.
-fn stat(index: &Value) -> Page {
-    let head = [("blocks", "blocks"), ("copies", "holders"), ("log index", "applied")];
-    let head = head.map(|(what, field)| cell(format_args!("{what} {}", text(&index[field]))));
-    let mut page = Page::new().cells(head).objects("node", "name", INDEXED, &index["nodes"]);
-    if index["hits"].is_object() {
-        let hits = ["memory", "disk", "shared", "peer"].map(|tier| format!("{tier} {}", text(&index["hits"][tier])));
-        page = page.line(format_args!("hit tokens:   {}", hits.join("   ")));
+fn stat(CacheStat { blocks, holders, applied, hits, sessions, nodes, .. }: &CacheStat) -> Page {
+    let head = [format!("blocks {blocks}"), format!("copies {holders}"), format!("log index {applied}")];
+    let page = Page::new().cells(head.map(cell)).rows(INDEXED, nodes).with_names("node", nodes.iter().map(|node| &node.name)).line(
+        format_args!("hit tokens:   memory {}   disk {}   shared {}   peer {}", hits.memory, hits.disk, hits.shared, hits.peer),
+    );
+
+    let sessions = Vec::from_iter(sessions.iter().map(|set| Sessions { working_set: set.clone(), ..Sessions::default() }));
+    let page = super::sessions::add_lines(page, &sessions);
+    add_faults(add_tiers(page, nodes), nodes)
+}
+
+/// Adds a row for each storage tier of each node.
+fn add_tiers(page: Page, nodes: &[NodeCache]) -> Page {
+    struct Row<'a> {
+        node: &'a str,
+        name: &'a str,
+        tier: &'a Tier,
+        hit_tokens: u64,
     }
-    page = super::sessions::add_lines(page, index);
-    let tiers: Vec<Value> = list(&index["nodes"]).iter().flat_map(tiers).collect();
-    if !tiers.is_empty() {
-        page = page.table(TIERS, &tiers);
+    let fields: &[Field<Row>] = &[
+        Field::new("NODE", |row| cell(row.node)),
+        Field::new("TIER", |row| cell(row.name)),
+        Field::new("STATE", |row| word(if row.tier.up { "up" } else { "down" }, row.tier.up)),
+        Field::new("BLOCKS", |row| cell(row.tier.blocks)),
+        Field::new("USED", |row| size(row.tier.bytes)),
+        Field::new("SIZE", |row| size(row.tier.bytes_max)),
+        Field::new("RETAINED", |row| cell(row.tier.retained_blocks)),
+        Field::new("HIT TOKENS", |row| cell(row.hit_tokens)),
+        Field::new("DROPPED", |row| unwanted(row.tier.dropped_blocks)),
+        Field::new("DAMAGED", |row| unwanted(row.tier.damaged_blocks)),
+        Field::wide("READ", |row| size(row.tier.read_bytes)),
+        Field::new("WRITTEN", |row| size(row.tier.written_bytes)),
+        Field::new("DWPD", |row| optional(row.tier.drive_writes_per_day.flatten().map(|writes| format!("{writes:?}")))),
+        Field::new("ERROR", |row| optional(row.tier.error.as_ref())),
+    ];
+
+    let mut rows = Vec::new();
+    for node in nodes {
+        rows.extend(node.tiers().map(|(name, tier, hit_tokens)| Row { node: &node.name, name, tier, hit_tokens }));
     }
-    let faults: Vec<Value> = list(&index["nodes"]).iter().flat_map(faults).collect();
-    if faults.is_empty() { page } else { page.table(FAULTS, &faults) }
+    if rows.is_empty() { page } else { page.rows(fields, &rows) }
 }
 
-const FAULTS: &[Column] = &[
-    column("NODE", "name"),
-    column("TIER", "tier"),
-    column("FAULT", "kind").by(warning),
-    column("BLOCKS", "blocks"),
-    column("AGE S", "age_s"),
-    column("PATH", "path"),
-    wide("ERROR", "error"),
-];
-
-/// A row for each of a node's lost drives and damaged files.
-fn faults(node: &Value) -> impl Iterator<Item = Value> {
-    list(&node["storage_faults"]).iter().map(|fault| {
-        let mut row = fault.clone();
-        row["name"] = node["name"].clone();
-        row
-    })
+/// Adds a row for each lost drive and each damaged file.
+fn add_faults(page: Page, nodes: &[NodeCache]) -> Page {
+    let fields: &[Field<(&NodeCache, &StorageFault)>] = &[
+        Field::new("NODE", |(node, _)| cell(&node.name)),
+        Field::new("TIER", |(_, fault)| cell(&fault.tier)),
+        Field::new("FAULT", |(_, fault)| cell(&fault.kind).tone(Tone::Warn)),
+        Field::new("BLOCKS", |(_, fault)| cell(fault.blocks)),
+        Field::new("AGE S", |(_, fault)| cell(fault.age_s)),
+        Field::new("PATH", |(_, fault)| cell(&fault.path)),
+        Field::wide("ERROR", |(_, fault)| optional(fault.error.as_ref())),
+    ];
+    let rows = Vec::from_iter(nodes.iter().flat_map(|node| node.storage_faults.iter().map(move |fault| (node, fault))));
+    if rows.is_empty() { page } else { page.rows(fields, &rows) }
 }
-
-const TIERS: &[Column] = &[
-    column("NODE", "name"),
-    column("TIER", "tier"),
-    column("STATE", "up").by(|up| word(if *up == true { "up" } else { "down" }, *up == true)),
-    column("BLOCKS", "blocks"),
-    column("USED", "bytes").by(size),
-    column("SIZE", "bytes_max").by(size),
-    column("RETAINED", "retained_blocks"),
-    column("HIT TOKENS", "hit_tokens"),
-    column("DROPPED", "dropped_blocks").by(warning),
-    column("DAMAGED", "damaged_blocks").by(warning),
-    wide("READ", "read_bytes").by(size),
-    column("WRITTEN", "written_bytes").by(size),
-    column("DWPD", "drive_writes_per_day"),
-    column("ERROR", "error"),
-];
-
-/// A row for each of a node's storage tiers.
-fn tiers(node: &Value) -> impl Iterator<Item = Value> {
-    ["disk", "shared"].into_iter().filter(|tier| node[tier].is_object()).map(|tier| {
-        let mut row = node[tier].clone();
-        (row["name"], row["tier"], row["hit_tokens"]) = (node["name"].clone(), json!(tier), node["hits"][tier].clone());
-        row
-    })
-}
-
-fn size(bytes: &Value) -> Cell {
-    cell(bytesize::ByteSize(bytes.as_u64().unwrap_or(0)))
-}
-
-const SHARES: &[Column] =
-    &[column("NODE", "name"), column("BLOCKS", "cached_blocks"), column("TOKENS", "cached_tokens"), column("PREFIX", "share")];
 
 /// How much of a prompt is where.
-fn lookup(found: &Value) -> Page {
-    let count = |value: &Value| value.as_u64().unwrap_or(0);
-    let (tokens, mut nodes) = (count(&found["prompt_tokens"]), list(&found["nodes"]).to_vec());
-    let longest = nodes.iter().map(|node| count(&node["cached_tokens"])).max().unwrap_or(0);
-    for node in &mut nodes {
-        let share = count(&node["cached_tokens"]) as f64 * 100.0 / tokens.max(1) as f64;
-        node["share"] = json!(format!("{share:.1} %"));
-    }
-    let (blocks, block_tokens) = (text(&found["blocks"]), text(&found["block_tokens"]));
-    let head = format!("tokens {tokens}   blocks {blocks} of {block_tokens} tokens   longest cached prefix {longest} tokens");
-    let holders = nodes.iter().filter(|node| count(&node["cached_blocks"]) > 0);
-    let page = Page::new().line(head).table(SHARES, &nodes).named("node", "name", holders);
-    found["cache_miss"]["explanation"].as_str().into_iter().fold(page, Page::line)
-}
+fn lookup(Lookup { prompt_tokens, block_tokens, blocks, nodes, cache_miss, .. }: &Lookup) -> Page {
+    let fields: &[Field<(&CachedPrefix, f64)>] = &[
+        Field::new("NODE", |(node, _)| cell(&node.name)),
+        Field::new("BLOCKS", |(node, _)| cell(node.cached_blocks)),
+        Field::new("TOKENS", |(node, _)| cell(node.cached_tokens)),
+        Field::new("PREFIX", |(_, percent)| cell(format_args!("{percent:.1} %"))),
+    ];
+    let rows = Vec::from_iter(nodes.iter().map(|node| (node, node.cached_tokens as f64 * 100.0 / (*prompt_tokens).max(1) as f64)));
 
-fn pinned(answer: &Value) -> Page {
-    let (pin, blocks, page) = (text(&answer["pin"]), text(&answer["blocks"]), Page::new().named("pin", "pin", [answer]));
-    match answer["pinned"] == true {
-        true => page.line(format_args!("pin {pin}   blocks {blocks}   now on {}", places(&answer["nodes"]))),
-        false => page.line(format_args!("pin {pin} is removed")),
+    let longest = nodes.iter().map(|node| node.cached_tokens).max().unwrap_or(0);
+    let head =
+        format!("tokens {prompt_tokens}   blocks {blocks} of {block_tokens} tokens   longest cached prefix {longest} tokens");
+    let holders = nodes.iter().filter(|node| node.cached_blocks > 0).map(|node| &node.name);
+    let page = Page::new().line(head).rows(fields, &rows).with_names("node", holders);
+    match cache_miss {
+        Some(miss) => page.line(&miss.explanation),
+        None => page,
     }
 }
 
-fn places(nodes: &Value) -> String {
-    let places = list(nodes).iter().map(|node| format!("{}:{}", text(&node["name"]), text(&node["blocks"])));
-    let places = places.collect::<Vec<_>>().join(" ");
-    if places.is_empty() { "no node".into() } else { places }
+fn lookup_with_assumed_api(found: &Lookup) -> Page {
+    with_assumed_api(lookup(found), found.api.as_deref(), found.refused.clone().flatten())
 }
 
-const PINS: &[Column] = &[
-    column("PIN", "pin"),
-    column("TENANT", "tenant"),
-    column("LABEL", "label"),
-    column("BLOCKS", "blocks"),
-    column("ENDS IN S", "ends_in_s"),
-    column("HELD", "nodes").by(|nodes| cell(places(nodes))),
-    wide("MODEL", "model"),
-];
-
-fn pins(answer: &Value) -> Page {
-    Page::new().objects("pin", "pin", PINS, &answer["pins"])
+fn pinned(Pinned { pin, blocks, nodes, .. }: &Pinned) -> Page {
+    Page::new().line(format_args!("pin {pin}   blocks {blocks}   now on {}", places(nodes))).with_names("pin", [pin])
 }
 
-const EVICTED: &[Column] = &[
-    column("NODE", "name"),
-    column("DROPPED", "dropped"),
-    column("KEPT", "kept"),
-    column("PINNED", "pinned"),
-    column("ERROR", "error").by(warning),
+fn unpinned(Unpinned { pin, .. }: &Unpinned) -> Page {
+    Page::new().line(format_args!("pin {pin} is removed")).with_names("pin", [pin])
+}
+
+fn places(nodes: &[Holding]) -> String {
+    let places = Vec::from_iter(nodes.iter().map(|node| format!("{}:{}", or_dash(node.name.as_ref()), node.blocks)));
+    if places.is_empty() { "no node".into() } else { places.join(" ") }
+}
+
+const PINS: &[Field<Pin>] = &[
+    Field::new("PIN", |pin| cell(pin.pin)),
+    Field::new("TENANT", |pin| cell(&pin.tenant)),
+    Field::new("LABEL", |pin| cell(&pin.label)),
+    Field::new("BLOCKS", |pin| cell(pin.blocks)),
+    Field::new("ENDS IN S", |pin| optional(pin.ends_in_s)),
+    Field::new("HELD", |pin| cell(places(&pin.nodes))),
+    Field::wide("MODEL", |pin| optional(pin.model.as_ref())),
 ];
 
-fn evicted(answer: &Value) -> Page {
-    let verb = if answer["dry_run"] == true { "would drop" } else { "dropped" };
-    let head = format!("{verb} {} blocks", text(&answer["dropped"]));
-    let page = Page::new().line(head).objects("node", "name", EVICTED, &answer["nodes"]);
-    match answer["not_recorded"].as_str() {
+fn pins(PinList { pins }: &PinList) -> Page {
+    Page::new().rows(PINS, pins).with_names("pin", pins.iter().map(|pin| pin.pin))
+}
+
+const EVICTED: &[Field<NodeEviction>] = &[
+    Field::new("NODE", |node| cell(&node.name)),
+    Field::new("DROPPED", |node| optional(node.dropped)),
+    Field::new("KEPT", |node| optional(node.kept)),
+    Field::new("PINNED", |node| optional(node.pinned)),
+    Field::new("ERROR", |node| problem(node.error.as_deref(), Tone::Warn)),
+];
+
+fn evicted(Evicted { dry_run, dropped, nodes, not_recorded }: &Evicted) -> Page {
+    let verb = if *dry_run { "would drop" } else { "dropped" };
+    let page = Page::new().line(format_args!("{verb} {dropped} blocks"));
+    let page = page.rows(EVICTED, nodes).with_names("node", nodes.iter().map(|node| &node.name));
+    match not_recorded {
         Some(reason) => page.line(format_args!("nodes that are down will miss this eviction: {reason}")),
         None => page,
     }
 }
 
-const VERIFIED: &[Column] = &[
-    column("NODE", "name"),
-    column("BLOCKS", "blocks"),
-    column("INDEX", "names").by(|names| cell(text(names)).tone(if names == "differ" { Tone::Bad } else { Tone::Plain })),
-    column("SOUND", "sound"),
-    column("FIRST SEEN", "recorded"),
-    column("IN USE", "busy"),
-    column("DAMAGED", "damaged").by(failure),
-    column("ERROR", "error").by(warning),
+const VERIFIED: &[Field<NodeVerification>] = &[
+    Field::new("NODE", |node| cell(&node.name)),
+    Field::new("BLOCKS", |node| optional(node.blocks)),
+    Field::new("INDEX", |node| bad_if(cell(variant(&node.names)), node.names == Some(Comparison::Differ))),
+    Field::new("SOUND", |node| optional(node.sound)),
+    Field::new("FIRST SEEN", |node| optional(node.recorded)),
+    Field::new("IN USE", |node| optional(node.busy)),
+    Field::new("DAMAGED", |node| bad_if(optional(node.damaged), node.damaged.is_some_and(|blocks| blocks > 0))),
+    Field::new("ERROR", |node| problem(node.error.as_deref(), Tone::Warn)),
 ];
 
-fn verified(answer: &Value) -> Page {
-    let verdict = if answer["clean"] == true { "nothing is wrong" } else { "NOT CLEAN" };
-    let nodes = list(&answer["nodes"]);
-    let sick = nodes.iter().filter(|node| node["clean"] != true);
-    Page::new().line(verdict).table(VERIFIED, nodes).named("node", "name", sick)
+fn bad_if(cell: Cell, is_bad: bool) -> Cell {
+    if is_bad { cell.tone(Tone::Bad) } else { cell }
 }
 
-const PREFIXES: &[Column] = &[
-    column("COUNT", "count"),
-    wide("MAX OVERCOUNT", "error"),
-    column("TENANT", "tenant"),
-    column("BLOCKS", "blocks"),
-    column("TOKENS", "tokens"),
-    column("NODES", "holders"),
-    wide("LAST BLOCK", "prefix"),
-    wide("MODEL", "model"),
+fn verified(Verification { clean, nodes }: &Verification) -> Page {
+    let verdict = if *clean { "nothing is wrong" } else { "NOT CLEAN" };
+    let sick = nodes.iter().filter(|node| !node.clean).map(|node| &node.name);
+    Page::new().line(verdict).rows(VERIFIED, nodes).with_names("node", sick)
+}
+
+const PREFIXES: &[Field<Prefix>] = &[
+    Field::new("COUNT", |prefix| cell(prefix.count)),
+    Field::wide("MAX OVERCOUNT", |prefix| cell(prefix.error)),
+    Field::new("TENANT", |prefix| cell(&prefix.tenant)),
+    Field::new("BLOCKS", |prefix| cell(prefix.blocks)),
+    Field::new("TOKENS", |prefix| cell(prefix.tokens)),
+    Field::new("NODES", |prefix| cell(joined(&prefix.holders))),
+    Field::wide("LAST BLOCK", |prefix| cell(&prefix.prefix)),
+    Field::wide("MODEL", |prefix| cell(&prefix.model)),
 ];
 
-fn top_prefixes(answer: &Value) -> Page {
-    let head =
-        format!("recent requests on {} gateway{}", text(&answer["gateways"]), if answer["gateways"] == 1 { "" } else { "s" });
-    Page::new().line(head).objects("prefix", "prefix", PREFIXES, &answer["prefixes"])
+fn top_prefixes(TopPrefixes { gateways, prefixes }: &TopPrefixes) -> Page {
+    let head = format!("recent requests on {gateways} gateway{}", if *gateways == 1 { "" } else { "s" });
+    Page::new().line(head).rows(PREFIXES, prefixes).with_names("prefix", prefixes.iter().map(|prefix| &prefix.prefix))
 }
 
 #[cfg(test)]
 mod tests {
     use clap::Parser;
+    use serde_json::{from_value, json};
 
     use super::*;
 
@@ -414,19 +406,19 @@ mod tests {
     fn answers_read_as_tables() {
         let answer =
             json!({"dry_run": true, "dropped": 7, "nodes": [{"name": "a", "dropped": 7}, {"name": "b", "error": "silent"}]});
-        let text = evicted(&answer).render(false, false);
+        let text = evicted(&from_value(answer).unwrap()).render(false, false);
         assert!(text.starts_with("would drop 7 blocks\n") && text.ends_with("b           -     -       -  silent\n"), "{text}");
         let answer = json!({"clean": false, "nodes": [{"name": "a", "clean": false, "names": "differ"}]});
-        assert_eq!(verified(&answer).names, ["node/a"]);
+        assert_eq!(verified(&from_value(answer).unwrap()).names, ["node/a"]);
         let answer = json!({"pins": [{"pin": 1, "nodes": [{"name": "a", "blocks": 2}]}]});
-        assert!(pins(&answer).render(false, false).contains("a:2"));
+        assert!(pins(&from_value(answer).unwrap()).render(false, false).contains("a:2"));
     }
 
     #[test]
     fn a_lookup_reads_as_a_table_and_names_the_holders() {
         let found = json!({"prompt_tokens": 40, "blocks": 2, "block_tokens": 16,
             "nodes": [{"name": "decode-1", "cached_blocks": 1, "cached_tokens": 16}, {"name": "decode-2", "cached_blocks": 0}]});
-        let page = lookup(&found);
+        let page = lookup(&from_value(found).unwrap());
         let text = page.render(false, false);
         assert!(text.starts_with("tokens 40   blocks 2 of 16 tokens   longest cached prefix 16 tokens\n"), "{text}");
         assert!(text.contains("\ndecode-1       1      16  40.0 %\n"), "{text}");

@@ -11,8 +11,8 @@ use std::time::SystemTime;
 use anyhow::{Context, Result};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
-use millrace_core::message::Role;
 use millrace_net::pki::{ANY_NAME, Authority, Identity, Leaf, has_certificate};
+use millrace_types::message::Role;
 use serde::Serialize;
 use serde_json::json;
 

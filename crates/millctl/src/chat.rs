@@ -13,7 +13,7 @@ use anyhow::{Context, Result};
 use clap::Args;
 use http_body_util::BodyExt;
 use millrace_files::escape::terminal_lines;
-use millrace_net::telemetry::tell;
+use millrace_telemetry::tell;
 use reqwest::Response;
 use serde_json::{Value, json};
 use tokio::runtime::Handle;

@@ -6,8 +6,8 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use clap::{Args, CommandFactory};
 use clap_complete::{Shell, generate};
-use millrace_net::flags::COMPLETION_FLAG;
-use millrace_net::telemetry::tell;
+use millrace_options::flags::COMPLETION_FLAG;
+use millrace_telemetry::tell;
 
 use super::Cli;
 use super::exit::Exit;

@@ -8,14 +8,16 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use clap::Subcommand;
-use millrace_net::telemetry::tell;
-use serde_json::{Value, json};
+use millrace_admin::Request;
+use millrace_admin::config::{Changes, ConfigRequest, Setting, SettingChange, Settings};
+use millrace_telemetry::tell;
+use serde_json::Value;
 
 use super::context::Reach;
 use super::exit::Exit;
 use super::local::port_guard;
 use super::output::{Ask, Change, Line};
-use super::table::{Column, Page, Tone, cell, column, list, text, wide};
+use super::table::{Field, Page, Tone, cell, text};
 
 #[derive(Subcommand, Debug)]
 pub(super) enum Config {
@@ -55,16 +57,16 @@ pub(super) enum Config {
 
 pub(super) async fn run(command: Config) -> Result<()> {
     match command {
-        Config::Get { key, ask } => ask.show(json!({"q": "config", "op": "get", "key": key}), settings).await,
+        Config::Get { key, ask } => ask.show(Request::Config(ConfigRequest::Get { key }), settings).await,
         Config::Set { values, file, if_version, change } => {
             let mut wanted = file.as_deref().map(read).transpose()?.unwrap_or_default();
             for pair in &values {
                 let (key, value) = parse(pair).map_err(|reason| Exit::Usage.error(reason))?;
                 wanted.insert(key, value);
             }
-            let query = json!({"q": "config", "op": "set", "set": wanted, "if_version": if_version, "dry_run": change.dry_run});
+            let request = Request::Config(ConfigRequest::Set { set: wanted, if_version, dry_run: change.dry_run });
             let set = async |line: &mut Line| {
-                let done = line.ask(&query).await?;
+                let done = line.ask(&request).await?;
                 record_changes(&line.reach, &done);
                 Ok(done)
             };
@@ -73,17 +75,17 @@ pub(super) async fn run(command: Config) -> Result<()> {
         }
         Config::Diff { file, ask } => {
             let file = file.as_deref().map(read).transpose()?;
-            let get = json!({"q": "config", "op": "get"});
+            let get = Request::Config(ConfigRequest::Get { key: None });
             let question = async |line: &mut Line| Ok(difference(&line.ask(&get).await?, file.as_ref()));
             ask.show_of(question, changes).await.map(drop)
         }
     }
 }
 
-fn record_changes(reach: &Reach, done: &Value) {
-    let Some(change) = list(&done["changes"]).iter().find(|change| change["key"] == "auth.required") else { return };
-    if done["dry_run"] != true {
-        record_auth(reach, change["new"] == true);
+fn record_changes(reach: &Reach, done: &Changes) {
+    let Some(change) = done.changes.iter().find(|change| change.key == "auth.required") else { return };
+    if !done.dry_run {
+        record_auth(reach, change.new == true);
     }
 }
 
@@ -132,59 +134,62 @@ pub fn read(path: &Path) -> Result<Wanted> {
 }
 
 /// What must change for the settings to be those of the file, or of the defaults to be these.
-fn difference(settings: &Value, file: Option<&Wanted>) -> Value {
+fn difference(settings: &Settings, file: Option<&Wanted>) -> Changes {
     let mut changes = Vec::new();
     let mut change = |key: &str, old: &Value, new: &Value| {
         if old != new {
-            changes.push(json!({"key": key, "old": old, "new": new}));
+            changes.push(SettingChange { key: key.to_owned(), old: old.clone(), new: new.clone() });
         }
     };
     let mut unknown = file.cloned().unwrap_or_default();
-    for setting in list(&settings["settings"]) {
-        let (key, value, default) = (text(&setting["key"]), &setting["value"], &setting["default"]);
-        match (file, unknown.remove(&key)) {
-            (None, _) => change(&key, default, value),
-            (Some(_), Some(None)) => change(&key, value, default),
-            (Some(_), Some(Some(new))) => change(&key, value, &serde_json::from_str(&new).unwrap_or_else(|_| json!(new))),
+    for Setting { key, value, default, .. } in &settings.settings {
+        match (file, unknown.remove(key)) {
+            (None, _) => change(key, default, value),
+            (Some(_), Some(None)) => change(key, value, default),
+            (Some(_), Some(Some(new))) => change(key, value, &serde_json::from_str(&new).unwrap_or(Value::String(new))),
             (Some(_), None) => {}
         }
     }
     for (key, value) in unknown {
-        changes.push(json!({"key": key, "old": null, "new": value}));
+        changes.push(SettingChange { key, old: Value::Null, new: value.into() });
     }
-    json!({"version": settings["version"], "dry_run": false, "changes": changes})
+    Changes { version: settings.version, dry_run: false, changes }
 }
 
-const SETTINGS: &[Column] = &[
-    column("KEY", "key"),
-    column("VALUE", "").by(|s| cell(text(&s["value"])).tone(if s["changed"] == true { Tone::Warn } else { Tone::Plain })),
-    column("UNIT", "unit"),
-    column("DEFAULT", "default"),
-    wide("MIN", "min"),
-    wide("MAX", "max"),
-    column("MEANING", "doc"),
+const SETTINGS: &[Field<Setting>] = &[
+    Field::new("KEY", |setting| cell(&setting.key)),
+    Field::new("VALUE", |setting| cell(&setting.value).tone(if setting.changed { Tone::Warn } else { Tone::Plain })),
+    Field::new("UNIT", |setting| cell(&setting.unit)),
+    Field::new("DEFAULT", |setting| cell(&setting.default)),
+    Field::wide("MIN", |setting| cell(setting.min)),
+    Field::wide("MAX", |setting| cell(setting.max)),
+    Field::new("MEANING", |setting| cell(&setting.doc)),
 ];
 
-fn settings(answer: &Value) -> Page {
-    let head = format!("version {}", text(&answer["version"]));
-    Page::new().line(head).objects("setting", "key", SETTINGS, &answer["settings"])
+fn settings(Settings { version, settings }: &Settings) -> Page {
+    let page = Page::new().line(format_args!("version {version}"));
+    page.rows(SETTINGS, settings).with_names("setting", settings.iter().map(|setting| &setting.key))
 }
 
-const CHANGES: &[Column] = &[column("KEY", "key"), column("OLD", "old"), column("NEW", "new")];
+const CHANGES: &[Field<SettingChange>] = &[
+    Field::new("KEY", |change| cell(&change.key)),
+    Field::new("OLD", |change| cell(text(&change.old))),
+    Field::new("NEW", |change| cell(text(&change.new))),
+];
 
-fn changes(answer: &Value) -> Page {
-    let changes = list(&answer["changes"]);
-    let what = match (changes, answer["dry_run"] == true) {
-        ([], _) => "no difference",
-        (_, true) => "would change",
-        (_, false) => "changed",
-    };
-    let page = Page::new().line(format_args!("version {}   {what}", text(&answer["version"])));
-    if changes.is_empty() { page } else { page.objects("setting", "key", CHANGES, &answer["changes"]) }
+fn changes(Changes { version, dry_run, changes }: &Changes) -> Page {
+    if changes.is_empty() {
+        return Page::new().line(format_args!("version {version}   no difference"));
+    }
+    let what = if *dry_run { "would change" } else { "changed" };
+    let page = Page::new().line(format_args!("version {version}   {what}"));
+    page.rows(CHANGES, changes).with_names("setting", changes.iter().map(|change| &change.key))
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{from_value, json};
+
     use super::*;
 
     #[test]
@@ -216,12 +221,13 @@ mod tests {
     fn a_difference_is_to_the_defaults_or_to_a_file() {
         let settings = json!({"version": 3, "settings": [
             {"key": "a", "value": 1, "default": 1}, {"key": "b", "value": 2, "default": 1}, {"key": "d", "value": 2, "default": 1}]});
+        let settings = from_value(settings).unwrap();
         let changed = |key: &str, old: Value, new: Value| json!({"key": key, "old": old, "new": new});
         let to_defaults = json!([changed("b", json!(1), json!(2)), changed("d", json!(1), json!(2))]);
-        assert_eq!(difference(&settings, None)["changes"], to_defaults);
+        assert_eq!(json!(difference(&settings, None).changes), to_defaults);
         let file = [("a", Some("7")), ("b", Some("2")), ("c", Some("x")), ("d", None)];
         let file = Wanted::from(file.map(|(key, value)| (key.to_owned(), value.map(str::to_owned))));
         let to_file = [changed("a", json!(1), json!(7)), changed("d", json!(2), json!(1)), changed("c", Value::Null, json!("x"))];
-        assert_eq!(difference(&settings, Some(&file))["changes"], json!(to_file));
+        assert_eq!(json!(difference(&settings, Some(&file)).changes), json!(to_file));
     }
 }

@@ -14,8 +14,8 @@ use std::str::FromStr;
 
 use anyhow::{Context as _, Result};
 use clap::Args;
-use millrace_core::message::Role;
 use millrace_net::dial::Dialer;
+use millrace_types::message::Role;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

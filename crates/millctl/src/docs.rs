@@ -50,7 +50,7 @@ mod tests {
     #[test]
     fn a_refused_flag_names_a_page_that_a_checkout_has() {
         let words = ["millctl", "serve", "m", "--cpu-offload-gb", "4"].map(std::ffi::OsString::from).to_vec();
-        let error = millrace_net::flags::try_parse_from::<Cli>(words).unwrap_err().to_string();
+        let error = millrace_options::flags::try_parse_from::<Cli>(words).unwrap_err().to_string();
         let page = error.split_once("`millctl docs ").unwrap().1.split_once('`').unwrap().0;
         let manual = find_manual(Path::new("/nonexistent/bin/millctl")).unwrap();
         assert!(read_page(&manual, page).unwrap().contains("--cpu-offload-gb"));

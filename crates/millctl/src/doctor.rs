@@ -23,27 +23,33 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::Result;
 use clap::Args;
 use futures_util::future::{join, join_all};
-use millrace_net::address::HostPort;
+use millrace_admin::Request;
+use millrace_admin::cache::CacheStat;
+use millrace_admin::health::Health;
+use millrace_admin::members::Member;
+use millrace_admin::models::Model;
+use millrace_admin::nodes::Node;
+use millrace_admin::status::Status;
 use millrace_net::pki::{Identity, Leaf};
-use serde_json::{Value, json};
+use millrace_types::address::HostPort;
+use serde_json::json;
 use tokio::time::timeout;
 
 use self::checks::{Check, Verdict, diagnose};
 use self::probes::Probes;
 use super::api_address::ApiAddress;
 use super::ask::{AskError, Asker};
-use super::cluster::{Member, Status, unknown};
+use super::cluster::add_unknown;
 use super::context::{Door, Reach, Resolve, Which};
 use super::exit::Exit;
-use super::front::{HttpClient, http_client, is_ready};
 use super::output::Shape;
-use super::status::{Routing, Served};
-use super::table::{Page, Tone, cell, list};
+use super::table::{Page, Tone, cell};
+use millrace_proxy::{HttpClient, http_client, is_ready};
 
 /// Time for one answer of one process.
 const LOOK_WAIT_MAX: Duration = Duration::from_secs(4);
 /// Processes that are looked at; more are not.
-const LOOKS_MAX: usize = millrace_core::cluster::NODES_MAX;
+const LOOKS_MAX: usize = millrace_types::limits::NODES_MAX;
 /// The pause before a second look at links that seem to be down.
 const SECOND_LOOK_AFTER: Duration = Duration::from_secs(1);
 
@@ -63,16 +69,12 @@ struct Replica {
     address: String,
     /// What it says of itself, or why it says nothing.
     member: Result<Member, String>,
-    /// The models that it serves.
-    models: Vec<Served>,
-    routing: Routing,
+    /// The models that it serves, by name.
+    models: Vec<Model>,
     /// What it says of the cluster.
     status: Option<Status>,
     /// The same a moment later, if the first views had links down.
     later_status: Option<Status>,
-    /// Its answers `member` and `status`, whole.
-    member_json: Value,
-    status_json: Value,
     /// The certificate that it showed.
     leaf: Option<Leaf>,
     /// Its wall clock less ours, milliseconds, and how far that may be wrong.
@@ -91,16 +93,23 @@ impl Replica {
             address,
             member: Err("does not answer in time".into()),
             models: Vec::new(),
-            routing: Routing::default(),
             status: None,
             later_status: None,
-            member_json: Value::Null,
-            status_json: Value::Null,
             leaf: None,
             skew_ms: None,
             http: None,
             hangs_on_large_requests: false,
         }
+    }
+
+    /// What it says of its health, if it answers.
+    fn health(&self) -> Option<&Health> {
+        self.member.as_ref().ok().map(|member| &member.health)
+    }
+
+    /// Whether it is still adding the stored blocks of a node to its KV index.
+    fn is_indexing(&self, node: &str) -> bool {
+        self.health().is_some_and(|health| health.indexing_nodes.contains_key(node))
     }
 
     /// The way to this replica and no other, once it has answered.
@@ -121,7 +130,7 @@ struct Findings {
     /// The best view of the cluster: one with a quorum if there is any, with the best that any replica has heard of each node.
     status: Option<Status>,
     /// What that view's replica says of its index.
-    cache: Option<Value>,
+    cache: Option<CacheStat>,
     /// The certificate of each node that should be alive, or why it showed none.
     nodes: BTreeMap<String, Result<Leaf, String>>,
     /// A local cluster's door: where, and whether it is open.
@@ -164,9 +173,9 @@ pub async fn run(args: DoctorArgs) -> Result<()> {
     let missing = findings.status.as_ref().map_or_else(nobody, |status| status.unknown.clone());
     let coverage = findings.probes.coverage;
     let report = json!({"verdict": verdict, "quorum": quorum, "checks": checks, "unknown": missing, "probes": coverage});
-    let ill = list(&report["checks"]).iter().filter(|check| check["verdict"] != "ok");
+    let ill = checks.iter().filter(|check| check.verdict != Verdict::Ok).map(|check| &check.name);
     let page = coverage.line().into_iter().fold(page(&checks), Page::line);
-    args.shape.print(&report, &unknown(page, &report).named("check", "name", ill))?;
+    args.shape.print(&report, &add_unknown(page, &missing).with_names("check", ill))?;
     match (quorum, sick) {
         (false, _) => Err(Exit::Unavailable.error("there is no quorum")),
         (true, 0) => Ok(()),
@@ -176,20 +185,20 @@ pub async fn run(args: DoctorArgs) -> Result<()> {
 
 /// What the living nodes say of their ranks, GPUs and capabilities, and what the gateways have noticed of them and of sessions.
 fn engines(Findings { replicas, probes, .. }: &Findings) -> Vec<Check> {
-    let Some(status) = best(replicas).map(|replica| &replica.status_json) else { return Vec::new() };
-    let living: Vec<_> = list(&status["nodes"]).iter().filter(|node| node["state"] != "dead" && node["state"] != "left").collect();
+    let Some(status) = best(replicas).and_then(|replica| replica.status.as_ref()) else { return Vec::new() };
+    let living = Vec::from_iter(status.nodes.iter().filter(|node| node.is_alive()));
     // A gateway that is cut off from the others may still answer us.
-    let own_word = |member: &Value| {
-        let asked = replicas.iter().map(|replica| &replica.member_json).find(|own| own["name"] == member["name"]);
-        asked.filter(|_| member["reachable"] != true).unwrap_or(member).clone()
+    let own_word = |member: &Member| {
+        let asked = replicas.iter().filter_map(|replica| replica.member.as_ref().ok()).find(|own| own.name == member.name);
+        asked.filter(|_| !member.reachable).unwrap_or(member).clone()
     };
-    let members = &list(&status["members"]).iter().map(own_word).collect::<Vec<_>>();
+    let members = &Vec::from_iter(status.members.iter().map(own_word));
     let checks = [
         gpus::checks(&living),
         capabilities::checks(&living),
         quarantine::checks(members),
         troubles::checks(members, probes),
-        sessions::checks(status),
+        sessions::checks(&status.sessions),
         waits::checks(members),
         resources::checks(members, &living),
         delays::checks(members),
@@ -203,37 +212,34 @@ fn engines(Findings { replicas, probes, .. }: &Findings) -> Vec<Check> {
 }
 
 /// The findings about the GPUs of `nodes`, each with its cure, for the output of `serve`.
-pub fn gpu_warnings(nodes: &[&Value]) -> Vec<String> {
+pub fn gpu_warnings(nodes: &[&Node]) -> Vec<String> {
     gpus::checks(nodes).into_iter().filter_map(|check| Some(format!("{}; {}", check.detail, check.cure?))).collect()
 }
 
 /// Lists the nodes that have several ranks. A node whose rank fails ends as a whole, which the check of nodes reports.
-fn ranks(living: &[&Value]) -> Option<Check> {
+fn ranks(living: &[&Node]) -> Option<Check> {
     let split: Vec<String> =
-        living.iter().filter_map(|node| Some(format!("{}: {}", node["name"].as_str()?, super::nodes::ranks(node)?))).collect();
+        living.iter().filter_map(|node| Some(format!("{}: {}", node.name, super::nodes::ranks(node)?))).collect();
     (!split.is_empty()).then(|| Check { name: "ranks".into(), verdict: Verdict::Ok, detail: split.join("; "), cure: None })
 }
 
 /// Lists the threads, CPUs and NUMA nodes of each node's ranks, once for nodes that are placed alike.
-fn cpu_placement(living: &[&Value]) -> Option<Check> {
+fn cpu_placement(living: &[&Node]) -> Option<Check> {
     let mut groups = std::collections::BTreeMap::<&str, Vec<&str>>::new();
-    for (placement, name) in living.iter().filter_map(|node| node["cpu_placement"].as_str().zip(node["name"].as_str())) {
-        groups.entry(placement).or_default().push(name);
+    for node in living.iter().filter(|node| !node.cpu_placement.is_empty()) {
+        groups.entry(&node.cpu_placement).or_default().push(&node.name);
     }
-    // A node of an older release reports none.
-    groups.remove("");
     let lines = Vec::from_iter(groups.iter().map(|(placement, names)| format!("{}: {placement}", names.join(", "))));
     (!lines.is_empty()).then(|| Check { name: "cpus".into(), verdict: Verdict::Ok, detail: lines.join("; "), cure: None })
 }
 
 /// Lists the nodes that have sent KV through shared memory. A cluster that has only used QUIC has no such check.
-fn kv_transport(living: &[&Value]) -> Option<Check> {
-    let is_living = |name: &&str| living.iter().any(|node| node["name"] == *name);
-    let pairs = |node: &&Value| {
-        let mut peers = Vec::from_iter(list(&node["shared_memory_peers"]).iter().filter_map(Value::as_str).filter(is_living));
+fn kv_transport(living: &[&Node]) -> Option<Check> {
+    let is_living = |name: &&str| living.iter().any(|node| node.name == *name);
+    let pairs = |node: &&Node| {
+        let mut peers = Vec::from_iter(node.shared_memory_peers.iter().map(String::as_str).filter(is_living));
         peers.sort_unstable();
-        let name = node["name"].as_str().filter(|_| !peers.is_empty())?;
-        Some(format!("from {name} to {}", peers.join(", ")))
+        (!peers.is_empty()).then(|| format!("from {} to {}", node.name, peers.join(", ")))
     };
     let pairs = Vec::from_iter(living.iter().filter_map(pairs));
     let detail = format!("shared memory {}; QUIC on any other path", pairs.join("; "));
@@ -268,7 +274,7 @@ async fn look(reach: &Reach) -> Result<Findings> {
         None => None,
     };
     let mut asker = Asker::to(reach)?;
-    let cache = timeout(LOOK_WAIT_MAX, asker.ask(&json!({"q": "cache_stat"}))).await.ok().and_then(Result::ok);
+    let cache = timeout(LOOK_WAIT_MAX, asker.ask(&Request::CacheStat { model: None })).await.ok().and_then(Result::ok);
     let (mut nodes, probes) = join(node_leaves(&asker, status.as_ref()), probes::run(reach, &replicas, status.as_ref())).await;
     asker.close().await;
     add_reported_leaves(&mut nodes, &probes);
@@ -322,8 +328,7 @@ fn best(replicas: &[Replica]) -> Option<&Replica> {
 
 async fn look_again(reach: &Reach, replica: &mut Replica) {
     let Ok(mut asker) = Asker::to(&replica.alone(reach)) else { return };
-    let status = timeout(LOOK_WAIT_MAX, asker.ask(&json!({"q": "status"}))).await.ok().and_then(Result::ok);
-    replica.later_status = status.and_then(|status| serde_json::from_value(status).ok());
+    replica.later_status = timeout(LOOK_WAIT_MAX, asker.ask(&Request::Status)).await.ok().and_then(Result::ok);
     asker.close().await;
 }
 
@@ -343,7 +348,7 @@ async fn look_at(reach: &Reach, door: Door, client: &HttpClient) -> Replica {
         let answer = match gateway.as_ref().filter(|_| !is_https) {
             Some(http) => is_ready(client, http, LOOK_WAIT_MAX).await,
             // Nobody else can ask it, or its certificate is for a public name, so its own word counts.
-            None => Ok(member.not_ready.as_ref().map_or(Ok(()), |_| Err("is not ready".into()))),
+            None => Ok(member.health.not_ready.as_ref().map_or(Ok(()), |_| Err("is not ready".into()))),
         };
         if let Some(gateway) = gateway.filter(|_| answer.is_ok()) {
             replica.hangs_on_large_requests = large_request::hangs(&gateway, is_https).await;
@@ -367,31 +372,21 @@ fn gateway_of(member: &Member) -> Option<String> {
 /// Fills in what is learnt before the time is up.
 async fn ask_all(asker: &mut Asker, replica: &mut Replica) {
     // The first question pays for the handshake; the second one's time is the network's.
-    let asked = match asker.ask(&json!({"q": "member"})).await {
-        Ok(_) => {
-            let began = (Instant::now(), SystemTime::now());
-            asker.ask(&json!({"q": "member"})).await.map(|value| (value, began))
-        }
-        Err(error) => Err(error),
-    };
-    let asked = asked.map_err(|error| reason(error, &replica.name));
-    replica.member = asked.and_then(|(value, (began, wall))| {
-        replica.models = Served::of_member(&value);
-        replica.member_json = value.clone();
-        replica.routing = serde_json::from_value(value.clone()).unwrap_or_default();
-        let member: Member = serde_json::from_value(value).map_err(|e| format!("its response has an unknown format: {e}"))?;
-        let half_ms = began.elapsed().as_millis() as i64 / 2;
-        let ours_ms = wall.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis() as i64 + half_ms;
-        replica.skew_ms = member.wall_ms.map(|theirs| ((theirs as i64).saturating_sub(ours_ms), half_ms + 1));
-        Ok(member)
-    });
-    if let Ok(member) = &replica.member {
-        replica.name.clone_from(&member.name);
-        if let Ok(status) = asker.ask(&json!({"q": "status"})).await {
-            replica.status = serde_json::from_value(status.clone()).ok();
-            replica.status_json = status;
-        }
+    if let Err(error) = asker.ask::<Member>(&Request::Member).await {
+        replica.member = Err(reason(error, &replica.name));
+        return;
     }
+    let began = Instant::now();
+    let began_ms = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis() as i64;
+    replica.member = asker.ask(&Request::Member).await.map_err(|error| reason(error, &replica.name));
+    let Ok(member) = &replica.member else { return };
+
+    let half_ms = began.elapsed().as_millis() as i64 / 2;
+    replica.skew_ms = Some(((member.health.wall_ms as i64).saturating_sub(began_ms + half_ms), half_ms + 1));
+    replica.name.clone_from(&member.name);
+    replica.models.clone_from(&member.health.models);
+    replica.models.sort_by(|a, b| a.name.cmp(&b.name));
+    replica.status = asker.ask(&Request::Status).await.ok();
 }
 
 /// Why the one replica that was asked did not answer, without what the report says anyway.
@@ -405,9 +400,9 @@ fn reason(error: AskError, name: &str) -> String {
 }
 
 async fn node_leaves(asker: &Asker, status: Option<&Status>) -> BTreeMap<String, Result<Leaf, String>> {
-    let alive = status.iter().flat_map(|status| &status.nodes).filter(|node| node.alive());
+    let alive = status.iter().flat_map(|status| &status.nodes).filter(|node| node.is_alive());
     let looks = alive.take(LOOKS_MAX).map(async |node| {
-        let leaf = match node.target() {
+        let leaf = match super::nodes::target(node) {
             None => Err(format!("{:?} is no address", node.address)),
             Some(target) => asker.handshake(&target).await.map_err(|error| error.to_string()),
         };

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use millrace_checkpoint::hub::{Event, Files, Hub, HubError};
-use millrace_net::telemetry;
+use millrace_telemetry as telemetry;
 
 const RUNNING: &str = "{prefix:<32!} {wide_bar} {bytes:>10} / {total_bytes:<10} {bytes_per_sec:>12} {eta:>3} left";
 const RUNNING_WITHOUT_SIZE: &str = "{prefix:<32!} {bytes:>10} {bytes_per_sec:>12}";

@@ -3,6 +3,8 @@
 use std::fmt;
 use std::process::ExitCode;
 
+use millrace_admin::ErrorKind;
+
 /// How a command ended, as its exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exit {
@@ -39,7 +41,7 @@ impl Exit {
         own.or_else(|| error.downcast_ref::<AskError>().map(AskError::exit)).unwrap_or(Self::Failed)
     }
 
-    /// The code that a replica's refusal means, by the word it begins with.
+    /// The code that a server's refusal of `millctl join` means, by the word it begins with.
     pub(super) fn of_refusal(reason: &str) -> Self {
         let codes = [
             ("not found:", Self::NotFound),
@@ -87,7 +89,7 @@ pub enum AskError {
     Denied(String),
     /// A replica answered with an error.
     #[error("{0}")]
-    Refused(String),
+    Refused(millrace_admin::Error),
 }
 
 impl AskError {
@@ -96,7 +98,14 @@ impl AskError {
         match self {
             Self::Unavailable(_) => Exit::Unavailable,
             Self::Denied(_) => Exit::Denied,
-            Self::Refused(reason) => Exit::of_refusal(reason),
+            Self::Refused(error) => match error.kind {
+                ErrorKind::Failed => Exit::Failed,
+                ErrorKind::Usage => Exit::Usage,
+                ErrorKind::Unavailable => Exit::Unavailable,
+                ErrorKind::NotFound => Exit::NotFound,
+                ErrorKind::Conflict | ErrorKind::Pending => Exit::Conflict,
+                ErrorKind::Timeout => Exit::Timeout,
+            },
         }
     }
 }
@@ -133,6 +142,9 @@ mod tests {
         assert_eq!(Exit::of_refusal("conflict: y"), Exit::Conflict);
         assert_eq!(Exit::of_refusal("unavailable: there is no leader now"), Exit::Unavailable);
         assert_eq!(Exit::of_refusal("anything else"), Exit::Failed);
+        let refused = |error| AskError::Refused(error).exit();
+        assert_eq!(refused(millrace_admin::Error::not_found("node")), Exit::NotFound);
+        assert_eq!(refused(millrace_admin::Error::failed("conflict: only its text says so")), Exit::Failed);
         let denied = anyhow::Error::from(AskError::Denied(String::new()));
         assert_eq!(Exit::of(&denied), Exit::Denied);
         let error = Exit::Conflict.hinted("a", "try b");

@@ -23,7 +23,7 @@ impl Host {
         Self { name, machine_id: line_of("/etc/machine-id") }
     }
 
-    /// The host that used `dir` last. Releases before 0.5.0 did not record it.
+    /// The host that used `dir` last, if it is recorded.
     pub fn last_in(dir: &Path) -> Option<Self> {
         serde_json::from_slice(&fs::read(dir.join(FILE)).ok()?).ok()
     }

@@ -5,7 +5,6 @@
 //! `doctor`, `top`, and so on.
 //! `local` runs processes behind the `front`; `cluster_file` is what a local cluster writes down about itself and `running` finds it; `demo`
 //! is the show. Standard output carries answers only, everything else goes to standard error. The exit codes are [`Exit`].
-#![cfg_attr(test, allow(deprecated))]
 
 // Unlike the standard ones, these macros escape control characters, and do not panic on a closed pipe.
 #[allow(unused_imports)]
@@ -19,7 +18,7 @@ pub mod ask;
 mod cache;
 mod certs;
 mod chat;
-pub mod cluster;
+mod cluster;
 pub mod cluster_file;
 mod completion;
 pub mod config;
@@ -39,7 +38,7 @@ mod local;
 mod lora;
 mod members;
 mod model;
-pub mod nodes;
+mod nodes;
 mod output;
 mod private;
 mod prompt;
@@ -52,7 +51,6 @@ mod servers;
 mod sessions;
 mod snapshot;
 mod state;
-mod status;
 mod table;
 mod tenants;
 mod top;
@@ -62,9 +60,8 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use clap::{Parser, Subcommand};
-use millrace_net::telemetry::tell;
 use millrace_options::with_summary;
-pub use millrace_proxy as front;
+use millrace_telemetry::tell;
 
 use self::exit::Exit;
 use self::local::summaries;
@@ -102,7 +99,7 @@ impl Cli {
             clap::Error::raw(clap::error::ErrorKind::InvalidSubcommand, message).exit();
         }
         if local::config_file::config_path(&words).is_none() {
-            return millrace_net::flags::parse_from(words);
+            return millrace_options::flags::parse_from(words);
         }
         let (cli, notes) = local::config_file::parse(words).unwrap_or_else(|error| error.exit());
         notes.iter().for_each(|note| tell(&format!("note: {note}")));

@@ -4,10 +4,11 @@ use std::path::Path;
 
 use anyhow::Result;
 use clap::Subcommand;
-use serde_json::{Value, json};
+use millrace_admin::Request;
+use millrace_admin::adapters::{Adapter, AdapterList, AdapterRemoved, AdapterRequest, NewAdapter};
 
 use super::output::{Ask, Change};
-use super::table::{Column, Page, cell, column, list, text};
+use super::table::{Field, Page, cell, joined, optional, variant};
 
 #[derive(Subcommand, Debug)]
 pub enum Lora {
@@ -54,15 +55,15 @@ pub enum Lora {
 
 pub async fn run(command: Lora) -> Result<()> {
     match command {
-        Lora::List { tenant, ask } => ask.show(json!({"q": "lora", "op": "list", "tenant": tenant}), listed).await,
+        Lora::List { tenant, ask } => ask.show(Request::Lora(AdapterRequest::List { tenant }), listed).await,
         Lora::Add { name, path, tenant, model, replace, change } => {
-            let query = json!({"q": "lora", "op": "add", "name": name, "path": absolute(&path), "tenant": tenant, "model": model,
-                "replace": replace});
-            change.apply(&format!("add the adapter {name}"), query, |answer| changed(answer, "added")).await
+            let plan = format!("add the adapter {name}");
+            let new = NewAdapter { name, path: absolute(&path), tenant, model, replace };
+            change.apply(&plan, Request::Lora(AdapterRequest::Add(new)), added).await
         }
         Lora::Remove { name, tenant, change } => {
-            let query = json!({"q": "lora", "op": "remove", "name": name, "tenant": tenant});
-            change.apply(&format!("remove the adapter {name}"), query, |answer| changed(answer, "removed")).await
+            let plan = format!("remove the adapter {name}");
+            change.apply(&plan, Request::Lora(AdapterRequest::Remove { name, tenant }), removed).await
         }
     }
 }
@@ -73,31 +74,38 @@ pub fn absolute(path: &str) -> String {
     found.map_or_else(|| path.into(), |path| path.display().to_string())
 }
 
-const COLUMNS: &[Column] = &[
-    column("NAME", "name"),
-    column("MODEL", "model"),
-    column("TENANT", "tenant").by(|tenant| cell(tenant.as_str().unwrap_or("(all)"))),
-    column("FROM", "origin"),
-    column("DIGEST", "digest").by(|digest| cell(format!("{:.12}", text(digest)))),
-    column("LOADED ON", "loaded_on"),
-    column("MISSING ON", "missing_on"),
-    column("SOURCE", "source"),
+const FIELDS: &[Field<Adapter>] = &[
+    Field::new("NAME", |adapter| cell(&adapter.name)),
+    Field::new("MODEL", |adapter| cell(&adapter.model)),
+    Field::new("TENANT", |adapter| cell(adapter.tenant.as_deref().unwrap_or("(all)"))),
+    Field::new("FROM", |adapter| cell(variant(&adapter.origin))),
+    Field::new("DIGEST", |adapter| cell(format_args!("{:.12}", adapter.digest))),
+    Field::new("LOADED ON", |adapter| optional(adapter.loaded_on.as_deref().map(joined))),
+    Field::new("MISSING ON", |adapter| optional(adapter.missing_on.as_deref().map(joined))),
+    Field::new("SOURCE", |adapter| cell(&adapter.source)),
 ];
 
-fn listed(answer: &Value) -> Page {
-    let page = Page::new().objects("adapter", "name", COLUMNS, &answer["adapters"]);
-    list(&answer["adapters"]).iter().fold(page, with_warning)
+fn listed(AdapterList { adapters }: &AdapterList) -> Page {
+    let page = Page::new().rows(FIELDS, adapters).with_names("adapter", adapters.iter().map(|adapter| &adapter.name));
+    adapters.iter().fold(page, with_warning)
 }
 
-fn with_warning(page: Page, adapter: &Value) -> Page {
-    match adapter["warning"].as_str() {
+fn with_warning(page: Page, adapter: &Adapter) -> Page {
+    match &adapter.warning {
         Some(warning) => page.line(format_args!("warning: {warning}")),
         None => page,
     }
 }
 
-fn changed(answer: &Value, how: &str) -> Page {
-    let whom = answer["tenant"].as_str().map_or("all tenants".into(), |tenant| format!("tenant {tenant}"));
-    let page = Page::new().named("adapter", "name", [answer]);
-    with_warning(page.line(format_args!("adapter {} is {how} for {whom}", text(&answer["name"]))), answer)
+fn added(adapter: &Adapter) -> Page {
+    with_warning(changed(&adapter.name, adapter.tenant.as_deref(), "added"), adapter)
+}
+
+fn removed(adapter: &AdapterRemoved) -> Page {
+    changed(&adapter.name, adapter.tenant.as_deref(), "removed")
+}
+
+fn changed(name: &str, tenant: Option<&str>, how: &str) -> Page {
+    let whom = tenant.map_or("all tenants".into(), |tenant| format!("tenant {tenant}"));
+    Page::new().line(format_args!("adapter {name} is {how} for {whom}")).with_names("adapter", [name])
 }

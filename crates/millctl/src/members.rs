@@ -2,13 +2,16 @@
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
-use millrace_net::address::HostPort;
-use serde_json::{Value, json};
+use millrace_admin::members::{Leader, MemberChanged, MemberList, MembersOp, Membership};
+use millrace_admin::{ErrorKind, Request};
+use millrace_types::address::HostPort;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
-use super::cluster::MEMBERS;
+use super::cluster::add_members;
 use super::exit::{AskError, Exit};
 use super::output::{Ask, Change, Line, Wait, seconds};
-use super::table::{Page, Tone, cell, text};
+use super::table::{Page, Tone, cell, joined};
 
 #[derive(Subcommand, Debug)]
 pub enum Members {
@@ -75,33 +78,33 @@ pub struct Named {
 
 pub async fn run(command: Members) -> Result<()> {
     let add = |name: &str, address: &str| match address.parse::<HostPort>() {
-        Ok(_) => Ok(json!({"q": "members", "op": "add", "name": name, "address": address})),
+        Ok(_) => Ok(MembersOp::Add { name: name.to_owned(), address: address.to_owned() }),
         Err(error) => Err(Exit::Usage.error(format!("address {address:?}: {error}"))),
     };
     match command {
-        Members::List(ask) => ask.show(json!({"q": "members_list"}), members).await,
+        Members::List(ask) => ask.show(Request::MembersList, members).await,
         Members::Add { name, address, learner, change, timeout } => {
             let (plan, add) = (format!("add {name} at {address} as a learner"), add(&name, &address)?);
             if learner {
                 return apply(&change, &plan, add, changed).await;
             }
-            let promote = json!({"q": "members", "op": "promote", "member": name});
+            let promote = MembersOp::Promote { member: name.clone() };
             if change.dry_run {
                 return dry_run(&change, &(plan + ", and promote it when it has caught up"), vec![add, promote]).await;
             }
             once_caught_up(&change, Some(add), (&name, promote), timeout).await
         }
         Members::Promote(Named { name, change }) => {
-            let query = json!({"q": "members", "op": "promote", "member": name});
-            apply(&change, &format!("give {name} a vote"), query, changed).await
+            let op = MembersOp::Promote { member: name.clone() };
+            apply(&change, &format!("give {name} a vote"), op, changed).await
         }
         Members::Remove(Named { name, change }) => {
-            let query = json!({"q": "members", "op": "remove", "member": name});
-            apply(&change, &format!("remove {name} from the cluster permanently"), query, changed).await
+            let op = MembersOp::Remove { member: name.clone() };
+            apply(&change, &format!("remove {name} from the cluster permanently"), op, changed).await
         }
         Members::Replace { old, new, address, change, timeout } => {
             let add = address.map(|address| add(&new, &address)).transpose()?;
-            let replace = json!({"q": "members", "op": "replace", "old": old, "new": new});
+            let replace = MembersOp::Replace { old: old.clone(), new: new.clone() };
             if change.dry_run {
                 let plan = format!("replace {old} with {new}, when that has caught up");
                 return dry_run(&change, &plan, add.into_iter().chain([replace]).collect()).await;
@@ -110,94 +113,106 @@ pub async fn run(command: Members) -> Result<()> {
         }
         Members::TransferLeader { to, change } => {
             let plan = format!("let {} lead", to.as_deref().unwrap_or("the most up-to-date voter"));
-            apply(&change, &plan, json!({"q": "members", "op": "transfer_leader", "to": to}), leads).await
+            apply(&change, &plan, MembersOp::TransferLeader { to }, leads).await
         }
     }
 }
 
-async fn apply(change: &Change, plan: &str, query: Value, page: fn(&Value) -> Page) -> Result<()> {
-    if change.dry_run { dry_run(change, plan, vec![query]).await } else { change.apply(plan, query, page).await }
+const fn request(op: MembersOp) -> Request {
+    Request::Members { op, passed_on: false }
+}
+
+async fn apply<Response: Serialize + DeserializeOwned>(
+    change: &Change,
+    plan: &str,
+    op: MembersOp,
+    page: fn(&Response) -> Page,
+) -> Result<()> {
+    if change.dry_run { dry_run(change, plan, vec![op]).await } else { change.apply(plan, request(op), page).await }
 }
 
 /// Prints the plan unless the leader would refuse a step. Without a cluster that can check it, the plan comes with a warning.
-async fn dry_run(change: &Change, plan: &str, steps: Vec<Value>) -> Result<()> {
-    let query = json!({"q": "members", "op": "dry_run", "steps": steps});
-    if let Err(error) = Line::with(&change.which, async |line| line.ask(&query).await).await {
+async fn dry_run(change: &Change, plan: &str, steps: Vec<MembersOp>) -> Result<()> {
+    if let Err(error) = Line::ask_once::<()>(&change.which, &request(MembersOp::DryRun { steps })).await {
         match error.downcast_ref() {
-            Some(AskError::Refused(reason)) if !reason.contains("unknown variant `dry_run`") => return Err(error),
+            Some(AskError::Refused(_)) => return Err(error),
             _ => eprintln!("warning: the plan was not checked against the cluster: {error:#}"),
         }
     }
     change.plan(plan)
 }
 
-/// Takes a replica in, unless it is a learner already, and asks `query` until it has the log: until then the answer is a conflict that says
+/// Takes a replica in, unless it is a learner already, and asks for `op` until it has the log: until then the answer is a conflict that says
 /// what it lacks.
-async fn once_caught_up(change: &Change, add: Option<Value>, (name, query): (&str, Value), timeout: f64) -> Result<()> {
+async fn once_caught_up(change: &Change, add: Option<MembersOp>, (name, op): (&str, MembersOp), timeout: f64) -> Result<()> {
+    let last_step = request(op);
     let done = Line::with(&change.which, async |line| {
-        if let Some(add) = &add {
-            line.ask(add).await?;
+        if let Some(add) = add {
+            line.ask::<MemberChanged>(&request(add)).await?;
         }
-        let look = async || match line.ask(&query).await {
+        let look = async || match line.ask(&last_step).await {
             Ok(done) => Ok(Ok(done)),
-            Err(error) if Exit::of(&error) == Exit::Conflict && is_about_time(&error.to_string()) => Ok(Err(error.to_string())),
+            Err(error) if is_pending(&error) => Ok(Err(error.to_string())),
             Err(error) => Err(error),
         };
         Wait { wait: true, timeout }.until(&format!("{name} does not have the log"), look).await
     });
-    let answer = done.await?;
+    let answer: MemberChanged = done.await?;
     change.shape.print(&answer, &changed(&answer))
 }
 
-fn is_about_time(reason: &str) -> bool {
-    reason.contains("does not answer") || reason.contains("entries behind") || reason.contains("under way")
+fn is_pending(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(AskError::Refused(refusal)) if refusal.kind == ErrorKind::Pending)
 }
 
-fn members(answer: &Value) -> Page {
+fn members(list: &MemberList) -> Page {
     let notes = [
-        (answer["quorum"] != true).then(|| cell("NO QUORUM").tone(Tone::Bad)),
-        (answer["stale"] == true).then(|| cell("(stale: may be old; --fresh asks a quorum)").tone(Tone::Warn)),
-        (answer["joint"] == true).then(|| cell("voters are being exchanged").tone(Tone::Warn)),
+        (!list.quorum).then(|| cell("NO QUORUM").tone(Tone::Bad)),
+        list.stale.then(|| cell("(stale: may be old; --fresh asks a quorum)").tone(Tone::Warn)),
+        list.joint.then(|| cell("voters are being exchanged").tone(Tone::Warn)),
     ];
     let page = if notes.iter().all(Option::is_none) { Page::new() } else { Page::new().cells(notes.into_iter().flatten()) };
-    page.objects("member", "name", MEMBERS, &answer["members"])
+    add_members(page, &list.members)
 }
 
 /// What a change has made of a replica.
-fn changed(answer: &Value) -> Page {
-    let (member, role) = (text(&answer["member"]), text(&answer["role"]));
-    let is = if role == "removed" { "is removed".to_owned() } else { format!("is a {role}") };
-    let names = |role: &str| text(&answer[role]).replace(',', ", ");
-    Page::new().line(format_args!("{member} {is}   voters: {}   learners: {}", names("voters"), names("learners"))).named(
-        "member",
-        "member",
-        [answer],
-    )
+fn changed(MemberChanged { member, role, voters, learners, .. }: &MemberChanged) -> Page {
+    let role = match role {
+        Membership::Learner => "a learner",
+        Membership::Voter => "a voter",
+        Membership::Removed => "removed",
+    };
+    let [voters, learners] = [voters, learners].map(|names| joined(names).replace(',', ", "));
+    Page::new().line(format_args!("{member} is {role}   voters: {voters}   learners: {learners}")).with_names("member", [member])
 }
 
-fn leads(answer: &Value) -> Page {
-    let leader = answer["leader"].as_str().unwrap_or("nobody");
-    Page::new().line(format_args!("{leader} leads")).named("member", "leader", [answer])
+fn leads(Leader { leader }: &Leader) -> Page {
+    Page::new().line(format_args!("{} leads", leader.as_deref().unwrap_or("nobody"))).with_names("member", leader)
 }
 
 #[cfg(test)]
 mod tests {
+    use millrace_admin::Error;
+    use serde_json::{from_value, json};
+
     use super::*;
 
     #[test]
     fn answers_read_as_sentences() {
         let answer = json!({"member": "c-4", "id": 4, "role": "learner", "voters": ["c-1", "c-2"], "learners": ["c-4"]});
+        let answer = from_value(answer).unwrap();
         assert_eq!(changed(&answer).render(false, false), "c-4 is a learner   voters: c-1, c-2   learners: c-4\n");
         assert_eq!(changed(&answer).names, ["member/c-4"]);
-        let gone = json!({"member": "c-3", "role": "removed"});
+        let gone = from_value(json!({"member": "c-3", "role": "removed"})).unwrap();
         assert!(changed(&gone).render(false, false).starts_with("c-3 is removed   voters: -"));
-        assert!(members(&json!({"stale": true})).render(false, false).starts_with("NO QUORUM   (stale"));
+        let stale = MemberList { stale: true, ..MemberList::default() };
+        assert!(members(&stale).render(false, false).starts_with("NO QUORUM   (stale"));
     }
 
     #[test]
     fn only_what_time_may_mend_is_waited_for() {
-        assert!(is_about_time("conflict: replica 4 is 900 entries behind; at most 256 are allowed"));
-        assert!(is_about_time("conflict: replica 4 does not answer"));
-        assert!(!is_about_time("conflict: replica 4 is a voter already"));
+        let is_waited_for = |kind| is_pending(&AskError::Refused(Error::new(kind, "replica 4 does not answer")).into());
+        assert!(is_waited_for(ErrorKind::Pending));
+        assert!(!is_waited_for(ErrorKind::Conflict));
     }
 }

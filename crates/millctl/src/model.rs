@@ -15,8 +15,8 @@ use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
 use millrace_checkpoint::hub::{Files, Hub, ModelId};
 use millrace_checkpoint::{AttentionKind, Checkpoint, Experts, HfOverrides, ModelConfig, Positions, WeightFiles};
-use millrace_core::layout::KvCacheDtype;
 use millrace_options::FromNode;
+use millrace_types::layout::KvDtype;
 use serde_json::{Value, json};
 
 use super::download;
@@ -69,9 +69,9 @@ pub struct ShowArgs {
     /// Tokens of a context; the model's longest if absent
     #[arg(long, alias = "max-model-len", value_name = "TOKENS", value_parser = clap::value_parser!(u32).range(1..))]
     context: Option<u32>,
-    #[arg(from_node = "kv-dtype", alias = "dtype", default_value = "bf16")]
+    #[arg(from_node = "kv-dtype", default_value = "bf16")]
     #[arg(help = "Data type of the KV cache: bf16, int8, fp8 or f32")]
-    kv_dtype: KvCacheDtype,
+    kv_dtype: KvDtype,
     #[arg(from_node = "hf-overrides", help = "JSON of fields that replace those of the model's config.json")]
     hf_overrides: Option<HfOverrides>,
     #[command(flatten)]
@@ -95,10 +95,9 @@ fn show(args: ShowArgs) -> Result<()> {
     if !args.block_tokens.is_power_of_two() {
         bail!("--block-tokens {} is not a power of two", args.block_tokens);
     }
-    let (mut checkpoint, weights_from) = open(&args)?;
-    let kv_dtype = checkpoint.cache_as(args.kv_dtype);
+    let (checkpoint, weights_from) = open(&args)?;
     let mut answer = describe(&checkpoint, &args);
-    answer["device"] = args.layouts.describe(&checkpoint, checkpoint.kv_layout(kv_dtype, args.block_tokens), args.context)?;
+    answer["device"] = args.layouts.describe(&checkpoint, checkpoint.kv_layout(args.kv_dtype, args.block_tokens), args.context)?;
     if args.layouts.has_device() {
         answer["device"]["weights_from"] = weights_from.into();
     }
@@ -139,9 +138,9 @@ const COLUMNS: &[Column] = &[
 ];
 
 fn describe(checkpoint: &Checkpoint, args: &ShowArgs) -> Value {
-    let (config, extras) = (&checkpoint.config, checkpoint.extras());
+    let config = &checkpoint.config;
     let (attention, dtype) = (&config.attention, args.kv_dtype);
-    let layout = checkpoint.kv_layout(dtype.in_layout(), args.block_tokens);
+    let layout = checkpoint.kv_layout(dtype, args.block_tokens);
     let context = args.context.map_or(config.max_positions, |tokens| tokens as usize);
     let spec = checkpoint.spec();
     let (sliding, true_bytes) = (spec.kv_windows(layout), kv_bytes::TrueBytes::of(&spec, layout));
@@ -159,18 +158,18 @@ fn describe(checkpoint: &Checkpoint, args: &ShowArgs) -> Value {
             })
         })
     };
-    let sparse = || (0..config.layers).filter(|&layer| extras.experts_of(config, layer).is_some());
+    let sparse = || (0..config.layers.len()).filter(|&index| config.layers[index].has_experts());
     let experts = |experts: &Experts| {
         let first_layer = sparse().next().unwrap_or(experts.first_layer);
         json!({"experts": experts.count, "chosen": experts.chosen, "first_layer": first_layer, "layers": sparse().count()})
     };
     // Tokens that layers with a window see.
-    let windows = attention.windows.iter().flatten();
+    let windows = config.layers.iter().filter_map(|layer| layer.window);
     json!({
         "name": config.name,
         "architecture": config.architecture.to_string(),
         "parameters": spec.parameters(),
-        "layers": config.layers,
+        "layers": config.layers.len(),
         "hidden_size": config.hidden_size,
         "vocab_size": config.vocab_size,
         "context_tokens": config.max_positions,
@@ -178,7 +177,7 @@ fn describe(checkpoint: &Checkpoint, args: &ShowArgs) -> Value {
         "heads": attention.heads,
         "positions": match config.positions {
             Positions::Learned => "learned",
-            Positions::Rotary(_) if extras.no_rope_layers.len() == config.layers => "none",
+            Positions::Rotary(_) if !config.has_rope() => "none",
             Positions::Rotary(_) => "rotary",
         },
         "window_tokens": windows.clone().min(),
@@ -189,7 +188,7 @@ fn describe(checkpoint: &Checkpoint, args: &ShowArgs) -> Value {
         "sparse_attention": sparse::attention(&spec),
         "residual_streams": spec.streams(),
         "ngram_parameters": sparse::ngram_parameters(&spec),
-        "long_rope_after_tokens": extras.long_rope.as_ref().map(|long| long.short_tokens),
+        "long_rope_after_tokens": config.long_rope.as_ref().map(|long| long.short_tokens),
         "dtype": dtype.as_str(),
         "block_tokens": layout.block_tokens,
         "pages": true_bytes.describe(),
@@ -270,7 +269,7 @@ fn kinds(config: &ModelConfig) -> Vec<Kind> {
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::layout::KvDtype;
+    use millrace_types::layout::KvDtype;
 
     use std::path::Path;
 
@@ -284,7 +283,7 @@ mod tests {
             model: path,
             block_tokens: 16,
             context: Some(100),
-            kv_dtype: kv_dtype.into(),
+            kv_dtype,
             layouts: Default::default(),
             shape: Shape::default(),
         };
@@ -305,9 +304,9 @@ mod tests {
     #[test]
     fn blocks_may_have_sizes_that_no_node_takes() {
         let command = ShowArgs::augment_args(clap::Command::new("show"));
-        let matches = command.try_get_matches_from(["show", "m", "--block-tokens", "1", "--dtype", "f32"]).unwrap();
+        let matches = command.try_get_matches_from(["show", "m", "--block-tokens", "1", "--kv-dtype", "f32"]).unwrap();
         let args: ShowArgs = clap::FromArgMatches::from_arg_matches(&matches).unwrap();
-        assert_eq!((args.block_tokens, args.kv_dtype), (1, KvDtype::F32.into()));
+        assert_eq!((args.block_tokens, args.kv_dtype), (1, KvDtype::F32));
     }
 
     #[test]

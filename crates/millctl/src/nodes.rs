@@ -6,17 +6,16 @@
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
-use millrace_api::DrainStatus;
-use millrace_core::message::Role;
+use millrace_admin::Request;
+use millrace_admin::nodes::{DataParallel, DrainStatus, Node, NodeChanged, NodeState};
+use millrace_admin::status::Status;
 use millrace_net::dial::Dialer;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use millrace_types::message::Role;
+use serde::Serialize;
 
 use super::exit::Exit;
-use super::output::{Ask, Change, Line, Wait, read};
-use super::status::Status;
-pub use super::status::{Blocks, Model, Node};
-use super::table::{Column, Page, cell, column, list, state, text, wide, yes_no};
+use super::output::{Ask, Change, Line, Wait};
+use super::table::{Cell, Field, Page, cell, flag, optional, or_dash, word};
 
 /// Looks in a row that must find a draining node empty.
 const EMPTY_LOOKS: u32 = 3;
@@ -76,95 +75,119 @@ pub(super) struct Named {
     change: Change,
 }
 
+/// What `nodes list` prints.
+#[derive(Serialize)]
+struct Listed {
+    nodes: Vec<Node>,
+    stale: bool,
+}
+
+/// What `nodes show` prints.
+#[derive(Serialize)]
+struct Shown {
+    #[serde(flatten)]
+    node: Node,
+    stale: bool,
+}
+
+/// What `cordon`, `uncordon` and `drain` print.
+#[derive(Serialize)]
+struct StateSet {
+    node: String,
+    state: NodeState,
+    /// `Some(true)` if it was waited for, and nobody needs it any more.
+    drained: Option<bool>,
+    /// The requests that are still there.
+    remaining: u64,
+    kv: Option<DrainStatus>,
+}
+
 pub(super) async fn run(command: Nodes) -> Result<()> {
     match command {
         Nodes::List(ask) => {
             let question = async |line: &mut Line| {
-                let mut status = line.ask(&json!({"q": "status"})).await?;
-                Ok(json!({"nodes": status["nodes"].take(), "stale": status["stale"].take()}))
+                let Status { nodes, stale, .. } = line.ask(&Request::Status).await?;
+                Ok(Listed { nodes, stale })
             };
-            let page = |answer: &Value| Page::new().objects("node", "name", &node_columns(&answer["nodes"]), &answer["nodes"]);
-            ask.show_of(question, page).await.map(drop)
+            ask.show_of(question, |listed: &Listed| add_table(Page::new(), &listed.nodes)).await.map(drop)
         }
         Nodes::Show { name, ask } => show(&name, &ask).await,
-        Nodes::Cordon(node) => set(&node, "cordoned", None).await,
-        Nodes::Uncordon(node) => set(&node, "up", None).await,
-        Nodes::Drain { node, wait } => set(&node, "draining", wait.wait.then_some(wait)).await,
+        Nodes::Cordon(node) => set(&node, NodeState::Cordoned, None).await,
+        Nodes::Uncordon(node) => set(&node, NodeState::Up, None).await,
+        Nodes::Drain { node, wait } => set(&node, NodeState::Draining, wait.wait.then_some(wait)).await,
         Nodes::Forget(Named { name, change }) => {
             let plan = format!("forget {name}, if it is dead or left");
-            change.apply(&plan, json!({"q": "forget", "node": name}), changed).await
+            change.apply(&plan, Request::Forget { node: name }, changed).await
         }
         Nodes::Revoke { node: Named { name, change }, role } => {
             let plan = format!("revoke the certificate of {name}; its requests move to other nodes");
-            change.apply(&plan, json!({"q": "revoke", "node": name, "role": role}), revoked).await
+            change.apply(&plan, Request::Revoke { node: name, role }, revoked).await
         }
         Nodes::Unrevoke(Named { name, change }) => {
             let plan = format!("accept the certificate of {name} again");
-            change.apply(&plan, json!({"q": "unrevoke", "node": name}), changed).await
+            change.apply(&plan, Request::Unrevoke { node: name }, changed).await
         }
     }
 }
 
 async fn show(name: &str, ask: &Ask) -> Result<()> {
     let question = async |line: &mut Line| {
-        let mut status = line.ask(&json!({"q": "status"})).await?;
-        find(&read(&status)?, name)?;
-        let mut node = list(&status["nodes"]).iter().find(|node| node["name"] == name).cloned().unwrap_or_default();
-        if !node["data_parallel"].is_null() {
-            node["data_parallel"]["ranks"] = json!(group(&status["nodes"], &node));
+        let status = line.ask(&Request::Status).await?;
+        let mut node = find(&status, name)?.clone();
+        let ranks = node.group(&status.nodes).into_iter().cloned().collect();
+        if let Some(group) = &mut node.data_parallel {
+            group.ranks = ranks;
         }
-        node["stale"] = status["stale"].take();
-        Ok(node)
+        Ok(Shown { node, stale: status.stale })
     };
-    ask.show_of(question, shown).await.map(drop)
+    ask.show_of(question, |shown: &Shown| details(&shown.node)).await.map(drop)
 }
 
-async fn set(named: &Named, state: &str, wait: Option<Wait>) -> Result<()> {
+async fn set(named: &Named, state: NodeState, wait: Option<Wait>) -> Result<()> {
     let Named { name, change } = named;
     match Line::with(&change.which, async |line| set_on(line, named, state, wait).await).await? {
-        Some(set) => change.shape.print(&set, &changed(&set)),
-        None => change.plan(&format!("set {name} to {state}; what runs there goes on")),
+        Some(set) => change.shape.print(&set, &state_set(&set)),
+        None => change.plan(&format!("set {name} to {}; what runs there goes on", state.as_str())),
     }
 }
 
-async fn set_on(line: &mut Line, Named { name, change }: &Named, state: &str, wait: Option<Wait>) -> Result<Option<Value>> {
-    let status = line.ask(&json!({"q": "status"})).await?;
-    find(&read(&status)?, name)?;
+async fn set_on(line: &mut Line, Named { name, change }: &Named, state: NodeState, wait: Option<Wait>) -> Result<Option<StateSet>> {
+    let status = line.ask(&Request::Status).await?;
+    let group = find(&status, name)?.data_parallel.clone().unwrap_or_default().nodes;
     if change.dry_run {
         return Ok(None);
     }
-    line.ask(&json!({"q": "set_state", "node": name, "state": state})).await?;
-    let own = list(&status["nodes"]).iter().filter(|node| node["name"] == *name);
-    let others = own.flat_map(|node| list(&node["data_parallel"]["nodes"])).map(text).filter(|other| other != name);
-    for (other, wait) in others.collect::<Vec<_>>().into_iter().filter_map(|other| Some((other, wait?))) {
-        drained(line, &other, wait).await?;
-    }
+    line.ask::<NodeChanged>(&Request::SetState { node: name.clone(), state }).await?;
+
     let (node, kv) = match wait {
-        Some(wait) => drained(line, name, wait).await?,
-        None => (find(&line.get(&json!({"q": "status"})).await?, name)?.clone(), None),
+        Some(wait) => {
+            for other in group.iter().filter(|other| *other != name) {
+                drained(line, other, wait).await?;
+            }
+            drained(line, name, wait).await?
+        }
+        None => (find(&line.ask(&Request::Status).await?, name)?.clone(), None),
     };
-    let state = if node.state == "up" { state } else { &node.state };
-    // `drained`: it was waited for, and nobody needs it any more.
-    Ok(Some(json!({"node": name, "state": state, "drained": wait.map(|_| true), "remaining": node.remaining(), "kv": kv})))
+    // The replica that answers may not have applied the change yet.
+    let state = if node.state == NodeState::Up { state } else { node.state };
+    Ok(Some(StateSet { node: name.clone(), state, drained: wait.map(|_| true), remaining: remaining(&node), kv }))
 }
 
 /// Waits until nobody needs the node, and it has passed its prefixes on.
 async fn drained(line: &mut Line, name: &str, wait: Wait) -> Result<(Node, Option<DrainStatus>)> {
     let mut empty = 0;
     let look = async || {
-        let answer = line.ask(&json!({"q": "status"})).await?;
-        let status: Status = read(&answer)?;
+        let status = line.ask(&Request::Status).await?;
         let node = find(&status, name)?;
-        if !node.alive() {
+        if !node.is_alive() {
             return Ok(Ok((node.clone(), None)));
         }
 
-        let listed = list(&answer["nodes"]).iter().find(|node| node["name"] == name);
-        let kv = listed.and_then(|node| DrainStatus::deserialize(&node["drain"]).ok());
+        let kv = node.drain;
         let moving = kv
             .filter(|kv| !kv.done)
             .map(|kv| format!("{} cached prefixes ({} tokens) have not moved yet", kv.left_prefixes, kv.left_tokens));
-        let missing = node.still_needed().or(moving);
+        let missing = still_needed(node).or(moving);
         empty = if missing.is_none() { empty + 1 } else { 0 };
         let silent: Vec<&str> = status.members.iter().filter(|m| !m.reachable).map(|m| m.name.as_str()).collect();
         let unknown = if silent.is_empty() { String::new() } else { format!(" (not asked: {})", silent.join(", ")) };
@@ -185,175 +208,162 @@ fn find<'a>(status: &'a Status, name: &str) -> Result<&'a Node> {
     })
 }
 
-impl Node {
-    /// Whether it should be there.
-    pub(super) fn alive(&self) -> bool {
-        !matches!(self.state.as_str(), "dead" | "left")
-    }
-
-    /// Whom to dial; `None` when what is known of it is no address.
-    pub(super) fn target(&self) -> Option<Dialer> {
-        Some(Dialer::new(self.address.parse().ok()?, Role::parse(&self.kind)?, Some(self.name.clone())))
-    }
-
-    /// Requests that are still there, whoever knows of them.
-    fn remaining(&self) -> u64 {
-        self.requests.max(u64::from(self.running) + u64::from(self.waiting))
-    }
-
-    /// Why it is not empty, if it is not.
-    fn still_needed(&self) -> Option<String> {
-        // Nobody else knows what it computes for gateways that do not answer.
-        let Some(in_use) = self.blocks.in_use else { return Some("the responding replica has no heartbeat from it".into()) };
-        let requests = self.remaining();
-        if requests == 0 && in_use == 0 && self.queued_tokens == 0 {
-            return None;
-        }
-        let by: Vec<String> = self.requests_by.iter().map(|(gateway, count)| format!("{count} of {gateway}")).collect();
-        let by = if by.is_empty() { String::new() } else { format!(" ({})", by.join(", ")) };
-        Some(format!("{requests} requests{by}, {} tokens queued, {in_use} blocks in use", self.queued_tokens))
-    }
+/// Whom to dial; `None` when what is known of the node is no address.
+pub(super) fn target(node: &Node) -> Option<Dialer> {
+    Some(Dialer::new(node.address.parse().ok()?, Role::parse(&node.kind)?, Some(node.name.clone())))
 }
 
-/// The columns of a list of nodes.
-const NODES: &[Column] = &[
-    wide("ID", "id"),
-    column("NODE", "name"),
-    column("KIND", "kind"),
-    column("STATE", "state").by(state),
-    column("USABLE", "usable").by(yes_no),
-    wide("EPOCH", "epoch"),
-    wide("PID", "pid"),
-    wide("ADDRESS", "address"),
-    column("REQUESTS", "requests"),
-    column("RUNNING", "running"),
-    column("WAITING", "waiting"),
-    wide("QUEUED TOKENS", "queued_tokens"),
-    column("IN USE", "blocks.in_use"),
-    column("CACHED", "blocks.cached"),
-    column("BLOCKS", "blocks.total"),
-    wide("PREEMPTED", "preemptions"),
-    wide("MEMORY MIB", "resident_bytes_max").by(|bytes| cell(mib(bytes))),
-    wide("HEARD MS AGO", "last_heard_ms"),
-];
-
-/// [`NODES`] and the model, which the narrow table shows only when the nodes differ in it; likewise a changed role.
-pub(super) fn node_columns(nodes: &Value) -> Vec<Column> {
-    let several = list(nodes).iter().any(|node| node["serves"] != nodes[0]["serves"]);
-    let model = if several { column("MODEL", "serves") } else { wide("MODEL", "serves") };
-    let changed = list(nodes).iter().any(|node| node["role"].is_string() && node["role"] != node["kind"]);
-    let role = if changed { column("ROLE", "role") } else { wide("ROLE", "role") };
-    let revoked = list(nodes).iter().any(|node| node["revoked"] == true).then(|| column("REVOKED", "revoked").by(yes_no));
-    let more =
-        [model, wide("FINGERPRINT", "model.fingerprint"), role, wide("PINNED", "role_pinned").by(yes_no), wide("ZONE", "zone")];
-    [NODES, &more, revoked.as_slice()].concat()
+/// Requests that are still there, whoever knows of them.
+fn remaining(node: &Node) -> u64 {
+    node.requests.max(u64::from(node.running) + u64::from(node.waiting))
 }
 
-fn mib(bytes: &Value) -> u64 {
-    bytes.as_u64().unwrap_or(0) >> 20
+/// Why a node is not empty, if it is not.
+fn still_needed(node: &Node) -> Option<String> {
+    // Nobody else knows what it computes for gateways that do not answer.
+    let Some(in_use) = node.blocks.in_use else { return Some("the responding replica has no heartbeat from it".into()) };
+    let requests = remaining(node);
+    if requests == 0 && in_use == 0 && node.queued_tokens == 0 {
+        return None;
+    }
+    let by: Vec<String> = node.requests_by.iter().map(|(gateway, count)| format!("{count} of {gateway}")).collect();
+    let by = if by.is_empty() { String::new() } else { format!(" ({})", by.join(", ")) };
+    Some(format!("{requests} requests{by}, {} tokens queued, {in_use} blocks in use", node.queued_tokens))
 }
 
-/// Those of `nodes` that are in the data-parallel group of `node`, by rank.
-pub(crate) fn group<'a>(nodes: &'a Value, node: &Value) -> Vec<&'a Value> {
-    list(&node["data_parallel"]["nodes"])
-        .iter()
-        .filter_map(|name| list(nodes).iter().find(|other| other["name"] == *name))
-        .collect()
+/// Adds a list of nodes. The narrow table shows their models and roles only where those say something.
+pub(super) fn add_table(page: Page, nodes: &[Node]) -> Page {
+    let has_several_models = nodes.iter().any(|node| node.serves != nodes[0].serves);
+    let has_changed_role = nodes.iter().any(|node| node.role != node.kind);
+    let mut fields: Vec<Field<Node>> = vec![
+        Field::wide("ID", |node| cell(node.id)),
+        Field::new("NODE", |node| cell(&node.name)),
+        Field::new("KIND", |node| cell(&node.kind)),
+        Field::new("STATE", state),
+        Field::new("USABLE", |node| flag(node.usable)),
+        Field::wide("EPOCH", |node| cell(node.epoch)),
+        Field::wide("PID", |node| cell(node.pid)),
+        Field::wide("ADDRESS", |node| cell(&node.address)),
+        Field::new("REQUESTS", |node| cell(node.requests)),
+        Field::new("RUNNING", |node| cell(node.running)),
+        Field::new("WAITING", |node| cell(node.waiting)),
+        Field::wide("QUEUED TOKENS", |node| cell(node.queued_tokens)),
+        Field::new("IN USE", |node| optional(node.blocks.in_use)),
+        Field::new("CACHED", |node| cell(node.blocks.cached)),
+        Field::new("BLOCKS", |node| cell(node.blocks.total)),
+        Field::wide("PREEMPTED", |node| cell(node.preemptions)),
+        Field::wide("MEMORY MIB", |node| cell(mib(node.resident_bytes_max))),
+        Field::wide("HEARD MS AGO", |node| optional(node.last_heard_ms)),
+        Field::new("MODEL", |node: &Node| cell(&node.serves)).wide_unless(has_several_models),
+        Field::wide("FINGERPRINT", |node| cell(&node.model.fingerprint)),
+        Field::new("ROLE", |node: &Node| cell(&node.role)).wide_unless(has_changed_role),
+        Field::wide("PINNED", |node| flag(node.role_pinned)),
+        Field::wide("ZONE", |node| optional(node.zone.as_ref())),
+    ];
+    if nodes.iter().any(|node| node.revoked) {
+        fields.push(Field::new("REVOKED", |node| flag(node.revoked)));
+    }
+    page.rows(&fields, nodes).with_names("node", nodes.iter().map(|node| &node.name))
+}
+
+fn state(node: &Node) -> Cell {
+    word(node.state.as_str(), node.state == NodeState::Up)
+}
+
+const fn mib(bytes: u64) -> u64 {
+    bytes >> 20
 }
 
 /// The columns of a data-parallel group's ranks.
-const GROUP: &[Column] = &[
-    column("RANK", "data_parallel.rank"),
-    column("NODE", "name"),
-    column("WEIGHTS MIB", "data_parallel.weight_bytes").by(|bytes| cell(mib(bytes))),
-    column("EXPERTS MIB", "data_parallel.expert_bytes").by(|bytes| cell(mib(bytes))),
-    column("RUNNING", "running"),
-    column("WAITING", "waiting"),
-    column("QUEUED TOKENS", "queued_tokens"),
-    column("IN USE", "blocks.in_use"),
-    column("BLOCKS", "blocks.total"),
+const GROUP: &[Field<Node>] = &[
+    Field::new("RANK", |node| optional(node.data_parallel.as_ref().map(|own| own.rank))),
+    Field::new("NODE", |node| cell(&node.name)),
+    Field::new("WEIGHTS MIB", |node| cell(node.data_parallel.as_ref().map_or(0, |own| mib(own.weight_bytes)))),
+    Field::new("EXPERTS MIB", |node| cell(node.data_parallel.as_ref().map_or(0, |own| mib(own.expert_bytes)))),
+    Field::new("RUNNING", |node| cell(node.running)),
+    Field::new("WAITING", |node| cell(node.waiting)),
+    Field::new("QUEUED TOKENS", |node| cell(node.queued_tokens)),
+    Field::new("IN USE", |node| optional(node.blocks.in_use)),
+    Field::new("BLOCKS", |node| cell(node.blocks.total)),
 ];
 
 /// How a node is split, such as `8 ranks (tensor parallel 4, 2 pipeline stages) on 2 hosts`. `None` for one rank.
-pub(super) fn ranks(node: &Value) -> Option<String> {
-    let size = |field: &str| node["ranks"][field].as_u64();
-    let (tensor, stages, hosts) = (size("tensor_parallel_size")?, size("pipeline_parallel_size")?, size("hosts")?);
-    let data = &node["data_parallel"];
-    let place = (!data.is_null()).then(|| format!("data-parallel rank {} of {}", data["rank"], data["size"]));
-    if tensor.saturating_mul(stages) == 1 && place.is_some() {
+pub(super) fn ranks(node: &Node) -> Option<String> {
+    let ranks = node.ranks?;
+    let tensor = u64::from(ranks.tensor_parallel_size);
+    let stages = u64::from(ranks.pipeline_parallel_size);
+    let place = node.data_parallel.as_ref().map(|own| format!("data-parallel rank {} of {}", own.rank, own.size));
+    if tensor * stages == 1 && place.is_some() {
         return place;
     }
+
     let parts = [
         place,
         (tensor > 1).then(|| format!("tensor parallel {tensor}")),
-        (node["ranks"]["expert_parallel"] == true).then(|| "expert parallel".to_owned()),
+        ranks.expert_parallel.then(|| "expert parallel".to_owned()),
         (stages > 1).then(|| format!("{stages} pipeline stages")),
     ];
-    let hosts = if hosts > 1 { format!(" on {hosts} hosts") } else { String::new() };
-    Some(format!("{} ranks ({}){hosts}", tensor.saturating_mul(stages), parts.into_iter().flatten().collect::<Vec<_>>().join(", ")))
+    let hosts = if ranks.hosts > 1 { format!(" on {} hosts", ranks.hosts) } else { String::new() };
+    Some(format!("{} ranks ({}){hosts}", tensor * stages, parts.into_iter().flatten().collect::<Vec<_>>().join(", ")))
 }
 
 /// One node.
-fn shown(node: &Value) -> Page {
-    let of = |field: &str| text(&node[field]);
-    let blocks = |field: &str| text(&node["blocks"][field]);
-    let pool = [("in use", "in_use"), ("evictable", "evictable"), ("free", "free"), ("of", "total")];
-    let pool = pool.map(|(what, field)| format!("{what} {}", blocks(field))).join("   ");
-    let by = node["requests_by"].as_object().into_iter().flatten().map(|(gateway, count)| format!("{gateway} {count}"));
-    let heard = node["last_heard_ms"].as_u64().map_or("never".into(), |ms| format!("{ms} ms ago"));
-    let usable = if node["usable"] == true { "yes" } else { "no" };
+fn details(node: &Node) -> Page {
+    let [in_use, evictable, free] = [node.blocks.in_use, node.blocks.evictable, node.blocks.free].map(or_dash);
+    let by = Vec::from_iter(node.requests_by.iter().map(|(gateway, count)| format!("{gateway} {count}")));
+    let heard = node.last_heard_ms.map_or("never".into(), |ms| format!("{ms} ms ago"));
+    let usable = if node.usable { "yes" } else { "no" };
     let page = Page::new()
-        .cells([cell(format_args!("{} {}", of("kind"), of("name"))), state(&node["state"])])
-        .line(format_args!("number {}   epoch {}   pid {}   address {}", of("id"), of("epoch"), of("pid"), of("address")))
-        .line(format_args!("model {}   {}", text(&node["model"]["name"]), text(&node["model"]["fingerprint"])))
+        .cells([cell(format_args!("{} {}", node.kind, node.name)), state(node)])
+        .line(format_args!("number {}   epoch {}   pid {}   address {}", node.id, node.epoch, node.pid, node.address))
+        .line(format_args!("model {}   {}", node.model.name, node.model.fingerprint))
         .line(ranks(node).unwrap_or_else(|| "1 rank".into()))
         .line(format_args!("heard {heard}   usable {usable}"))
-        .line(format_args!("requests {}   {}", of("requests"), by.collect::<Vec<_>>().join("   ")))
-        .line(format_args!("running {}   waiting {}   queued tokens {}", of("running"), of("waiting"), of("queued_tokens")))
-        .line(format_args!(
-            "preempted {} so far   resident memory at most {} MiB",
-            of("preemptions"),
-            mib(&node["resident_bytes_max"])
-        ))
-        .line(format_args!("blocks   {pool}"))
-        .line(format_args!("cached {} blocks in the index", blocks("cached")))
-        .named("node", "name", [node]);
-    let data = &node["data_parallel"];
-    if data.is_null() {
-        return page;
-    }
-    let imbalance = data["expert_imbalance"].as_f64().map_or("not measured yet".into(), |ratio| format!("{ratio:.2}"));
-    page.line(format_args!("expert imbalance {imbalance}")).table(GROUP, list(&data["ranks"]))
+        .line(format_args!("requests {}   {}", node.requests, by.join("   ")))
+        .line(format_args!("running {}   waiting {}   queued tokens {}", node.running, node.waiting, node.queued_tokens))
+        .line(format_args!("preempted {} so far   resident memory at most {} MiB", node.preemptions, mib(node.resident_bytes_max)))
+        .line(format_args!("blocks   in use {in_use}   evictable {evictable}   free {free}   of {}", node.blocks.total))
+        .line(format_args!("cached {} blocks in the index", node.blocks.cached))
+        .with_names("node", [&node.name]);
+
+    let Some(DataParallel { expert_imbalance, ranks, .. }) = &node.data_parallel else { return page };
+    let imbalance = expert_imbalance.map_or("not measured yet".into(), |ratio| format!("{ratio:.2}"));
+    page.line(format_args!("expert imbalance {imbalance}")).rows(GROUP, ranks)
 }
 
-/// What a change has made of a node.
-fn changed(node: &Value) -> Page {
-    let (name, state) = (text(&node["node"]), text(&node["state"]));
-    let page = Page::new().named("node", "node", [node]);
-    match state.as_str() {
-        "draining" if node["drained"] == true => {
-            let page = page.line(format_args!("{name} is drained: nothing runs there, it can be stopped"));
-            let Ok(DrainStatus { moved_prefixes, moved_tokens, left_prefixes, left_tokens, .. }) =
-                DrainStatus::deserialize(&node["kv"])
-            else {
-                return page;
-            };
-            page.line(format_args!("cached prefixes: {moved_prefixes} moved ({moved_tokens} tokens), {left_prefixes} stay behind ({left_tokens} tokens)"))
-        }
-        "draining" => page.line(format_args!("{name} is draining: {} requests are still there", text(&node["remaining"]))),
-        _ => page.line(format_args!("{name} is {state}")),
+fn state_set(set: &StateSet) -> Page {
+    let name = &set.node;
+    let page = Page::new().with_names("node", [name]);
+    if set.state != NodeState::Draining {
+        return page.line(format_args!("{name} is {}", set.state.as_str()));
     }
+    if set.drained.is_none() {
+        return page.line(format_args!("{name} is draining: {} requests are still there", set.remaining));
+    }
+
+    let page = page.line(format_args!("{name} is drained: nothing runs there, it can be stopped"));
+    let Some(DrainStatus { moved_prefixes, moved_tokens, left_prefixes, left_tokens, .. }) = set.kv else { return page };
+    page.line(format_args!(
+        "cached prefixes: {moved_prefixes} moved ({moved_tokens} tokens), {left_prefixes} stay behind ({left_tokens} tokens)"
+    ))
 }
 
-fn revoked(node: &Value) -> Page {
-    let page = changed(node).line("a valid join token still admits the machine under a new key; see `millctl token list`");
-    list(&node["unconfirmed"]).iter().fold(page, |page, replica| {
-        page.line(format_args!("{} has not confirmed it: it is unreachable, or its release ignores revocations", text(replica)))
-    })
+fn changed(change: &NodeChanged) -> Page {
+    Page::new().line(format_args!("{} is {}", change.node, change.state)).with_names("node", [&change.node])
+}
+
+fn revoked(change: &NodeChanged) -> Page {
+    let mut page = changed(change).line("a valid join token still admits the machine under a new key; see `millctl token list`");
+    for replica in change.unconfirmed.iter().flatten() {
+        page = page.line(format_args!("{replica} has not confirmed it: it is unreachable"));
+    }
+    page
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+
     use super::*;
 
     fn node(fields: Value) -> Node {
@@ -363,7 +373,7 @@ mod tests {
     #[test]
     fn a_node_is_empty_when_nobody_needs_it() {
         let idle = node(json!({"name": "d", "requests": 0, "running": 0, "blocks": {"in_use": 0, "total": 8}}));
-        assert_eq!(idle.still_needed(), None);
+        assert_eq!(still_needed(&idle), None);
         let busy = [
             json!({"requests": 2, "blocks": {"in_use": 0}}),
             json!({"running": 1, "blocks": {"in_use": 0}}),
@@ -373,9 +383,9 @@ mod tests {
             json!({"blocks": {"in_use": null}}),
         ];
         for fields in busy {
-            assert!(node(fields.clone()).still_needed().is_some(), "{fields}");
+            assert!(still_needed(&node(fields.clone())).is_some(), "{fields}");
         }
-        let told = node(json!({"requests": 2, "requests_by": {"c-1": 2}, "blocks": {"in_use": 0}})).still_needed().unwrap();
+        let told = still_needed(&node(json!({"requests": 2, "requests_by": {"c-1": 2}, "blocks": {"in_use": 0}}))).unwrap();
         assert_eq!(told, "2 requests (2 of c-1), 0 tokens queued, 0 blocks in use");
     }
 
@@ -390,7 +400,7 @@ mod tests {
     #[test]
     fn drained_and_draining_read_differently() {
         let set = |drained: Option<bool>, remaining: u64| {
-            changed(&json!({"node": "d", "state": "draining", "drained": drained, "remaining": remaining})).render(false, false)
+            state_set(&StateSet { node: "d".into(), state: NodeState::Draining, drained, remaining, kv: None }).render(false, false)
         };
         assert!(set(Some(true), 0).starts_with("d is drained"));
         assert_eq!(set(None, 3), "d is draining: 3 requests are still there\n");

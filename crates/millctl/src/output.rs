@@ -3,34 +3,33 @@
 //!
 //! A question is three things: flags with [`Ask`] flattened into them, the columns and lines that people see, and one call:
 //! ```ignore
-//! const COLUMNS: &[Column] = &[column("ID", "id"), column("NAME", "name"), wide("PID", "pid")];
-//! fn members(answer: &Value) -> Page {
-//!     Page::new().objects("member", "name", COLUMNS, &answer["members"])
+//! const FIELDS: &[Field<Member>] = &[Field::new("ID", |member| cell(member.id)), Field::wide("PID", |member| optional(member.pid))];
+//! fn members(list: &MemberList) -> Page {
+//!     Page::new().rows(FIELDS, &list.members)
 //! }
-//! Members::List(ask) => ask.show(json!({"q": "members"}), members).await,
+//! Members::List(ask) => ask.show(Request::MembersList, members).await,
 //! ```
-//! `show` asks any replica, prints as `-o` says, and with `-w` goes on for ever. An answer stays JSON, and is printed as it came: only what
-//! a command decides by is read into a type, such as [`super::cluster::Status`].
+//! `show` asks any replica, prints as `-o` says, and with `-w` goes on for ever. Requests and responses are those of [`millrace_admin`].
 //!
-//! A change has [`Change`] flattened: `change.apply("cordon decode-1", query, page)` says the plan and sends nothing under `--dry-run`.
+//! A change has [`Change`] flattened: `change.apply("cordon decode-1", request, page)` says the plan and sends nothing under `--dry-run`.
 //! What takes time has [`Wait`] flattened: `wait.until("it is not drained", async || Ok(Ok(done) or Err(missing)))` looks again until done or
 //! `--timeout` (exit 7). [`Line::with`] is for commands that ask several things; [`Shape`] for those that ask nobody.
 //!
-//! Exit codes: a refusal's first word decides (`not found:`, `conflict:`, `unavailable:`, `denied:`, `usage:`; see
-//! [`Exit::of_refusal`]); everything else is 1. Admin handlers give such words.
+//! The kind of a coordinator's error decides the exit code: see [`Exit`].
 
 use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
+use millrace_admin::Request;
 use millrace_files::escape;
-use millrace_net::telemetry::tell;
+use millrace_telemetry::tell;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::ask::Asker;
+use super::ask::{self, Asker};
 use super::context::{Reach, Resolve, Which, WhichToChange};
 use super::exit::Exit;
 use super::table::Page;
@@ -132,44 +131,38 @@ impl Line {
         done
     }
 
-    /// Asks any replica.
-    pub async fn ask(&mut self, query: &Value) -> Result<Value> {
-        if !self.fresh {
-            return Ok(self.asker.ask(query).await?);
-        }
-        let mut query = query.clone();
-        query["fresh"] = json!(true);
-        Ok(self.asker.ask(&query).await?)
+    /// Asks any replica, and reads the response that the request names.
+    pub async fn ask<Response: DeserializeOwned>(&mut self, request: &Request) -> Result<Response> {
+        Ok(ask::read(&self.asker.ask_encoded(&request.encode(self.fresh)).await?)?)
     }
 
-    /// Asks, and reads the answer.
-    pub async fn get<A: DeserializeOwned>(&mut self, query: &Value) -> Result<A> {
-        read(&self.ask(query).await?)
+    /// Opens a line for one request.
+    pub async fn ask_once<Response: DeserializeOwned>(which: &impl Resolve, request: &Request) -> Result<Response> {
+        Self::with(which, async |line| line.ask(request).await).await
     }
-}
-
-/// Reads what a command decides by out of an answer.
-pub fn read<A: DeserializeOwned>(answer: &Value) -> Result<A> {
-    A::deserialize(answer).context("the response has a format that this millctl does not know; are the versions the same?")
 }
 
 impl Ask {
     /// Asks one question and prints the answer, once or for ever; `page` is what people see of it.
-    pub async fn show(&self, query: Value, page: impl Fn(&Value) -> Page) -> Result<()> {
-        self.show_of(async |line: &mut Line| line.ask(&query).await, page).await.map(drop)
+    pub async fn show<Response: Serialize + DeserializeOwned>(
+        &self,
+        request: Request,
+        page: impl Fn(&Response) -> Page,
+    ) -> Result<()> {
+        self.show_of(async |line: &mut Line| line.ask(&request).await, page).await.map(drop)
     }
 
     /// [`Ask::show`] of what `question` makes of one or several answers. Gives the last.
-    pub async fn show_of(
+    pub async fn show_of<Shown: Serialize>(
         &self,
-        mut question: impl AsyncFnMut(&mut Line) -> Result<Value>,
-        page: impl Fn(&Value) -> Page,
-    ) -> Result<Value> {
+        mut question: impl AsyncFnMut(&mut Line) -> Result<Shown>,
+        page: impl Fn(&Shown) -> Page,
+    ) -> Result<Shown> {
         let mut printer = Printer::new(self.shape.output, self.watch);
         Line::with(&self.which, async |line| {
             line.fresh = self.fresh;
             let mut answer = question(line).await?;
-            while printer.print(&answer, &page(&answer))? && self.watch {
+            while printer.print(&serde_json::to_value(&answer)?, &page(&answer))? && self.watch {
                 answer = loop {
                     tokio::time::sleep(Duration::from_secs_f64(self.interval)).await;
                     match question(line).await {
@@ -185,12 +178,17 @@ impl Ask {
 }
 
 impl Change {
-    /// Does what `plan` says by asking `query`, and prints the answer; or says the plan only.
-    pub async fn apply(&self, plan: &str, query: Value, page: impl Fn(&Value) -> Page) -> Result<()> {
+    /// Does what `plan` says by asking `request`, and prints the answer; or says the plan only.
+    pub async fn apply<Response: Serialize + DeserializeOwned>(
+        &self,
+        plan: &str,
+        request: Request,
+        page: impl Fn(&Response) -> Page,
+    ) -> Result<()> {
         if self.dry_run {
             return self.plan(plan);
         }
-        let answer = Line::with(&self.which, async |line| line.ask(&query).await).await?;
+        let answer: Response = Line::ask_once(&self.which, &request).await?;
         self.shape.print(&answer, &page(&answer))
     }
 
@@ -224,8 +222,8 @@ impl Wait {
 
 impl Shape {
     /// Prints one answer; `page` is what people see of it.
-    pub fn print(self, answer: &Value, page: &Page) -> Result<()> {
-        Printer::new(self.output, false).print(answer, page).map(drop)
+    pub fn print(self, answer: &impl Serialize, page: &Page) -> Result<()> {
+        Printer::new(self.output, false).print(&serde_json::to_value(answer)?, page).map(drop)
     }
 }
 
@@ -257,7 +255,7 @@ impl Printer {
     }
 
     fn text(&self, answer: &Value, page: &Page) -> Result<String> {
-        // Scripts may rely on the sorted keys of the first release.
+        // Scripts may rely on sorted keys.
         let mut sorted = answer.clone();
         sorted.sort_all_objects();
         let versioned = Versioned { version: API_VERSION, fields: &sorted };

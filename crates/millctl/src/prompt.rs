@@ -2,8 +2,9 @@
 
 use anyhow::Result;
 use clap::Args;
+use millrace_admin::Request;
+use millrace_admin::prompt::{self, HttpBody};
 use millrace_api::body::BODY_BYTES_MAX;
-use serde_json::{Value, json};
 
 use super::exit::Exit;
 use super::output::Ask;
@@ -28,17 +29,7 @@ pub struct PromptForm {
 pub struct OfModel {
     /// Only this model; needed with a prompt when the cluster serves several
     #[arg(long, value_name = "NAME")]
-    model: Option<String>,
-}
-
-impl OfModel {
-    /// Adds the model to a query.
-    pub(super) fn select(&self, mut query: Value) -> Value {
-        if let Some(model) = &self.model {
-            query["model"] = json!(model);
-        }
-        query
-    }
+    pub(super) model: Option<String>,
 }
 
 /// A question about a prompt.
@@ -56,39 +47,40 @@ pub struct Prompt {
 }
 
 impl Prompt {
-    /// The question `q` about this prompt.
-    pub fn query(&self, q: &str) -> Result<Value> {
-        let mut query = json!({"q": q, "tenant": self.tenant});
-        self.form.write(&mut query)?;
-        Ok(self.model.select(query))
+    /// The request that `about` makes of this prompt.
+    pub(super) fn request(&self, about: fn(prompt::Prompt) -> Request) -> Result<Request> {
+        within_limit(about(self.form.read(self.tenant.clone(), self.model.model.clone())?))
+    }
+
+    /// The request that `about` makes of an HTTP body, which `--request` gives in place of a prompt.
+    pub(super) fn request_of_body(&self, body: &str, api: Option<String>, about: fn(HttpBody) -> Request) -> Result<Request> {
+        within_limit(about(HttpBody {
+            request: json_or_file(body)?,
+            tenant: self.tenant.clone(),
+            model: self.model.model.clone(),
+            api,
+        }))
     }
 }
 
 impl PromptForm {
-    /// Adds the prompt to a question.
-    pub(super) fn write(&self, query: &mut Value) -> Result<()> {
-        if let Some(text) = &self.prompt {
-            query["text"] = json!(at_file(text)?);
-        }
-        if let Some(tokens) = &self.tokens {
-            query["tokens"] = json!(tokens);
-        }
-        if let Some(messages) = &self.messages {
-            let wrong = |error| Exit::Usage.error(format!("--messages: {error}"));
-            query["messages"] = serde_json::from_str(&json_or_file(messages)?).map_err(wrong)?;
-        }
-        check_size(query)
+    pub(super) fn read(&self, tenant: Option<String>, model: Option<String>) -> Result<prompt::Prompt> {
+        let text = self.prompt.as_deref().map(at_file).transpose()?;
+        let chat = self.messages.as_deref().map(json_or_file).transpose()?;
+        let messages = chat.as_deref().map(serde_json::from_str).transpose();
+        let messages = messages.map_err(|error| Exit::Usage.error(format!("--messages: {error}")))?;
+        Ok(prompt::Prompt { tokens: self.tokens.clone(), text, messages, tenant, model, max_new: None })
     }
 }
 
-/// Refuses a query that no coordinator would take. One over the size of a frame could not even be sent.
-pub(super) fn check_size(query: &Value) -> Result<()> {
-    let bytes = query.to_string().len();
+/// Refuses a request that no coordinator would take. One over the size of a frame could not even be sent.
+pub(super) fn within_limit(request: Request) -> Result<Request> {
+    let bytes = request.encode(false).len();
     if bytes > BODY_BYTES_MAX {
         let limit = format!("a coordinator takes at most {BODY_BYTES_MAX} ({} MiB)", BODY_BYTES_MAX >> 20);
         return Err(Exit::Failed.error(format!("the input is too large: as a query it has {bytes} bytes, and {limit}")));
     }
-    Ok(())
+    Ok(request)
 }
 
 fn at_file(text: &str) -> Result<String> {
@@ -96,7 +88,7 @@ fn at_file(text: &str) -> Result<String> {
 }
 
 /// The text of a JSON argument. A file's name needs no `@` here, since it cannot be mistaken for JSON.
-pub(super) fn json_or_file(text: &str) -> Result<String> {
+fn json_or_file(text: &str) -> Result<String> {
     if text == "-" || std::path::Path::new(text).exists() {
         return read_file(text);
     }
@@ -116,6 +108,7 @@ fn read_file(path: &str) -> Result<String> {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
+    use serde_json::json;
 
     use super::*;
 
@@ -139,9 +132,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("p");
         std::fs::write(&path, "from a file").unwrap();
-        let query = |flag: &str, value: &str| Line::parse_from(["x", flag, value]).prompt.query("cache_lookup");
+        let query = |flag: &str, value: &str| {
+            Line::parse_from(["x", flag, value]).prompt.request(Request::CacheLookup).map(|request| json!(request))
+        };
         let file = query("--prompt", &format!("@{}", path.display())).unwrap();
-        assert_eq!(file, json!({"q": "cache_lookup", "tenant": null, "text": "from a file"}));
+        assert_eq!(file, json!({"q": "cache_lookup", "text": "from a file"}));
         assert_eq!(query("--tokens", "1,2").unwrap()["tokens"], json!([1, 2]));
         assert_eq!(query("--messages", "[{\"role\":\"user\"}]").unwrap()["messages"][0]["role"], "user");
         assert_eq!(Exit::of(&query("--messages", "nonsense").unwrap_err()), Exit::Usage);

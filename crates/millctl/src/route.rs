@@ -2,12 +2,17 @@
 
 use anyhow::Result;
 use clap::Subcommand;
-use serde_json::{Value, json};
+use millrace_admin::Request;
+use millrace_admin::models::Pool;
+use millrace_admin::routes::{
+    Alternative, Cost, Decision, Decisions, DecisionsQuery, Explanation, HotPrefix, NodeRole, NodeVerdict, Outcome, Placement,
+    Reads, Roles,
+};
 
 use super::cache::with_assumed_api;
 use super::output::Ask;
-use super::prompt::{OfModel, Prompt, check_size, json_or_file};
-use super::table::{Cell, Column, Page, cell, column, list, text, warning, wide, word};
+use super::prompt::{OfModel, Prompt};
+use super::table::{Cell, Field, Page, Tone, cell, optional, problem, variant, word};
 
 #[derive(Subcommand, Debug)]
 pub enum Route {
@@ -48,138 +53,142 @@ pub enum Route {
 
 pub async fn run(command: Route) -> Result<()> {
     match command {
-        Route::Explain { prompt, request: None, .. } => prompt.ask.show(prompt.query("route_explain")?, explained).await,
-        Route::Explain { prompt, request: Some(request), api } => explain_request(&prompt, &request, api.as_deref()).await,
+        Route::Explain { prompt, request: None, .. } => prompt.ask.show(prompt.request(Request::RouteExplain)?, explained).await,
+        Route::Explain { prompt, request: Some(body), api } => {
+            let page = if api.is_some() { explained } else { explained_with_assumed_api };
+            prompt.ask.show(prompt.request_of_body(&body, api, Request::RouteExplainRequest)?, page).await
+        }
         Route::Decisions { model, limit, request, since, ask } => {
-            let query = json!({"q": "route_decisions", "limit": limit, "request": request, "since": since});
-            ask.show(model.select(query), decisions).await
+            let query = DecisionsQuery { since, limit: Some(limit), request, model: model.model, here: false };
+            ask.show(Request::RouteDecisions(query), decisions).await
         }
     }
 }
 
-async fn explain_request(prompt: &Prompt, request: &str, api: Option<&str>) -> Result<()> {
-    let mut query = prompt.query("route_explain_request")?;
-    query["request"] = json!(json_or_file(request)?);
-    query["api"] = json!(api);
-    check_size(&query)?;
-    let page = |answer: &Value| if api.is_some() { explained(answer) } else { with_assumed_api(explained(answer), answer) };
-    prompt.ask.show(query, page).await
+/// Microseconds as milliseconds with one digit.
+fn ms(us: impl Into<Option<u64>>) -> Cell {
+    optional(us.into().map(|us| format!("{:.1}", us as f64 / 1e3)))
 }
 
-/// A column of microseconds, shown as milliseconds with one digit.
-pub(super) const fn ms(title: &'static str, field: &'static str) -> Column {
-    column(title, field).by(|us| cell(us.as_f64().map_or("-".into(), |us| format!("{:.1}", us / 1e3))))
-}
-
-/// The plan that was chosen, and others.
-pub(super) const PLANS: &[Column] = &[
-    column("PREFILL", "prefill"),
-    column("DECODE", "decode"),
-    ms("TOTAL MS", "cost.total_us"),
-    ms("QUEUE", "cost.queue_us"),
-    ms("PREFILL", "cost.prefill_us"),
-    ms("TRANSFER", "cost.tail_us"),
-    ms("DECODE QUEUE", "cost.wait_us"),
-    ms("DECODE", "cost.decode_us"),
-    ms("INTERFERENCE", "cost.harm_us"),
-    ms("SLO", "cost.slo_us"),
-    ms("REPLICATION", "cost.spread_us"),
-    ms("TTFT", "cost.ttft_us"),
-    ms("TPOT", "cost.tpot_us").wide(),
+const PLANS: &[Field<Alternative>] = &[
+    Field::new("PREFILL", |plan| cell(&plan.prefill)),
+    Field::new("DECODE", |plan| optional(plan.decode.as_ref())),
+    Field::new("TOTAL MS", |plan| ms(plan.cost.total_us)),
+    Field::new("QUEUE", |plan| ms(plan.cost.queue_us)),
+    Field::new("PREFILL", |plan| ms(plan.cost.prefill_us)),
+    Field::new("TRANSFER", |plan| ms(plan.cost.tail_us)),
+    Field::new("DECODE QUEUE", |plan| ms(plan.cost.wait_us)),
+    Field::new("DECODE", |plan| ms(plan.cost.decode_us)),
+    Field::new("INTERFERENCE", |plan| ms(plan.cost.harm_us)),
+    Field::new("SLO", |plan| ms(plan.cost.slo_us)),
+    Field::new("REPLICATION", |plan| cell(format_args!("{:.1}", plan.cost.spread_us as f64 / 1e3))),
+    Field::new("TTFT", |plan| ms(plan.cost.ttft_us)),
+    Field::wide("TPOT", |plan| ms(plan.cost.tpot_us)),
 ];
 
+/// Adds a table of the plan that was chosen, and of the others.
+pub(super) fn add_plans(page: Page, Placement { prefill, decode, cost, alternatives, .. }: &Placement) -> Page {
+    let chosen = Alternative { prefill: prefill.clone(), decode: decode.clone(), total_us: cost.total_us, cost: *cost };
+    page.rows(PLANS, std::iter::once(&chosen).chain(alternatives))
+}
+
 /// Each node of the model, and the filter that rules it out.
-const NODES: &[Column] = &[
-    column("NODE", "name"),
-    column("CACHED BLOCKS", "cached_blocks"),
-    column("FILTER", "filter").by(warning),
-    column("REASON", "reason"),
+const NODES: &[Field<NodeVerdict>] = &[
+    Field::new("NODE", |node| cell(&node.name)),
+    Field::new("CACHED BLOCKS", |node| cell(node.cached_blocks)),
+    Field::new("FILTER", |node| problem(node.filter.as_deref(), Tone::Warn)),
+    Field::new("REASON", |node| optional(node.reason.as_ref())),
 ];
 
 /// Where a prompt would go.
-fn explained(decision: &Value) -> Page {
-    let (prefill, decode) = (text(&decision["prefill"]), decision["decode"].as_str().unwrap_or("where it is prefilled"));
-    let (cached, had) = (text(&decision["prefill_cached_blocks"]), text(&decision["decode_cached_blocks"]));
-    let tokens = text(&decision["prompt_tokens"]);
+fn explained(explanation: &Explanation) -> Page {
+    let Explanation { placement, prompt_tokens: tokens, .. } = explanation;
+    let Placement { prefill, prefill_cached_blocks: cached, decode_cached_blocks: had, .. } = placement;
+    let decode = placement.decode.as_deref().unwrap_or("where it is prefilled");
     let mut page = Page::new()
         .line(format_args!("prefill on {prefill} (has {cached} blocks), decode {decode} (has {had} blocks), {tokens} tokens"))
-        .line(text(&decision["reason"]));
-    let hot = &decision["hot"];
-    if !hot.is_null() {
-        let (blocks, requests) = (text(&hot["blocks"]), text(&hot["requests"]));
+        .line(&placement.reason);
+    if let Some(HotPrefix { blocks, requests }) = explanation.hot {
         page = page.line(format_args!("hot prefix: its first {blocks} blocks were requested {requests} times recently"));
     }
-    let page = reads(&decision["reads"]).into_iter().chain(roles(&decision["roles"])).fold(page, Page::line);
-    let mut page = page.table(PLANS, std::iter::once(decision).chain(list(&decision["alternatives"])));
-    // Coordinators up to 0.4 list no nodes.
-    if decision["nodes"].is_array() {
-        page = page.table(NODES, list(&decision["nodes"]));
-    }
-    page.named("node", "prefill", [decision]).named("node", "decode", [decision])
+
+    let lines = explanation.reads.iter().flat_map(reads).chain(roles(&explanation.roles));
+    let page = add_plans(lines.fold(page, Page::line), placement).rows(NODES, &explanation.nodes);
+    page.with_names("node", std::iter::once(prefill).chain(&placement.decode))
 }
 
-/// The split of the nodes, and those that are not in their preferred role. Released coordinators say neither.
-fn roles(roles: &Value) -> Vec<String> {
-    let pool = |role: &str| {
-        let [nodes, demand, recommended] = ["nodes", "demand", "recommended"].map(|field| text(&roles["pools"][role][field]));
-        format!("{nodes} {role} (demand {demand}, recommended {recommended})")
-    };
-    let changed = |node: &Value| {
-        let ([name, kind, role], seconds) = (["name", "kind", "role"].map(|field| text(&node[field])), &node["role_changed_ms"]);
-        format!("{name} is a {kind} node, and has had the {role} role for {} s", seconds.as_u64().unwrap_or(0) / 1000)
-    };
-    let pools = roles.is_object().then(|| format!("roles: {}, {}", pool("prefill"), pool("decode")));
-    pools.into_iter().chain(list(&roles["changed"]).iter().map(changed)).collect()
+fn explained_with_assumed_api(explanation: &Explanation) -> Page {
+    with_assumed_api(explained(explanation), explanation.api.as_deref(), explanation.refused.clone().flatten())
+}
+
+/// The split of the nodes, and those that are not in their preferred role.
+fn roles(Roles { pools, changed }: &Roles) -> Vec<String> {
+    let pool =
+        |role, Pool { nodes, demand, recommended, .. }| format!("{nodes} {role} (demand {demand:?}, recommended {recommended})");
+    let mut lines = vec![format!("roles: {}, {}", pool("prefill", pools.prefill), pool("decode", pools.decode))];
+    for NodeRole { name, kind, role, role_changed_ms, .. } in changed {
+        let seconds = role_changed_ms.unwrap_or(0) / 1000;
+        lines.push(format!("{name} is a {kind} node, and has had the {role} role for {seconds} s"));
+    }
+    lines
 }
 
 /// What the prefill node would load, and over which path it would read shared storage.
-fn reads(reads: &Value) -> Vec<String> {
-    let number = |field: &str| reads[field].as_u64().unwrap_or(0);
-    let (mut lines, mut sources) = (Vec::new(), Vec::new());
-    sources.extend((number("disk_blocks") > 0).then(|| format!("{} blocks from its disk", number("disk_blocks"))));
-    sources.extend(reads["peer"].as_str().map(|peer| format!("{} blocks from {peer}", number("peer_blocks"))));
+fn reads(reads: &Reads) -> Vec<String> {
+    let mut sources = Vec::new();
+    sources.extend((reads.disk_blocks > 0).then(|| format!("{} blocks from its disk", reads.disk_blocks)));
+    sources.extend(reads.peer.as_ref().map(|peer| format!("{} blocks from {peer}", reads.peer_blocks)));
+
+    let mut lines = Vec::new();
     if !sources.is_empty() {
-        let [load, recompute] = ["load_us", "recompute_us"].map(|field| number(field) as f64 / 1e3);
+        let [load, recompute] = [reads.load_us, reads.recompute_us].map(|us| us as f64 / 1e3);
         lines.push(format!("loads {} in {load:.1} ms; computing them would take {recompute:.1} ms", sources.join(" and ")));
     }
-    if reads["shared_path"].is_string() {
-        let [prefill, decode] = ["prefill_queued_bytes", "decode_queued_bytes"].map(|field| bytesize::ByteSize(number(field)));
-        let percent = number("decode_percent");
+    if let Some(percent) = reads.decode_percent {
+        let [prefill, decode] = [reads.prefill_queued_bytes, reads.decode_queued_bytes].map(bytesize::ByteSize);
         lines.push(format!("shared storage: the decode node reads {percent} % (read queues: prefill {prefill}, decode {decode})"));
     }
     lines
 }
 
-const DECISIONS: &[Column] = &[
-    column("AT", "at_ms").by(|ms| cell(clock(ms.as_u64().unwrap_or(0)))),
-    wide("GATEWAY", "gateway"),
+const DECISIONS: &[Field<Decision>] = &[
+    Field::new("AT", |decision| cell(clock(decision.at_ms))),
+    Field::wide("GATEWAY", |decision| cell(&decision.gateway)),
     // The first digits tell requests apart.
-    column("REQUEST", "request").by(|id| cell(text(id).chars().take(12).collect::<String>())),
-    column("TOKENS", "prompt_tokens"),
-    column("PREFILL", "prefill"),
-    column("DECODE", "decode"),
-    column("INDEXED BLOCKS", "prefill_cached_blocks"),
-    column("CACHED TOKENS", "observed.cached_tokens"),
-    ms("TTFT MS", "cost.ttft_us"),
-    ms("ACTUAL", "observed.ttft_us"),
-    ms("PREFILL MS", "cost.prefill_us").wide(),
-    ms("ACTUAL", "observed.compute_us").wide(),
-    ms("QUEUE MS", "cost.queue_us").wide(),
-    ms("ACTUAL", "observed.queue_us").wide(),
-    ms("TRANSFER MS", "cost.tail_us").wide(),
-    ms("ACTUAL", "observed.exposed_us").wide(),
-    ms("TPOT MS", "cost.tpot_us").wide(),
-    ms("ACTUAL", "observed.tpot_us").wide(),
-    column("OUTCOME", "").by(outcome),
-    wide("MODEL", "model"),
+    Field::new("REQUEST", |decision| cell(format_args!("{:.12}", decision.request))),
+    Field::new("TOKENS", |decision| cell(decision.prompt_tokens)),
+    Field::new("PREFILL", |decision| optional(placed(decision).map(|placed| &placed.prefill))),
+    Field::new("DECODE", |decision| optional(decision.placement.decode.as_ref())),
+    Field::new("INDEXED BLOCKS", |decision| optional(placed(decision).map(|placed| placed.prefill_cached_blocks))),
+    Field::new("CACHED TOKENS", |decision| optional(decision.observed.cached_tokens)),
+    Field::new("TTFT MS", |decision| predicted(decision, |cost| cost.ttft_us)),
+    Field::new("ACTUAL", |decision| ms(decision.observed.ttft_us)),
+    Field::wide("PREFILL MS", |decision| predicted(decision, |cost| cost.prefill_us)),
+    Field::wide("ACTUAL", |decision| ms(decision.observed.compute_us)),
+    Field::wide("QUEUE MS", |decision| predicted(decision, |cost| cost.queue_us)),
+    Field::wide("ACTUAL", |decision| ms(decision.observed.queue_us)),
+    Field::wide("TRANSFER MS", |decision| predicted(decision, |cost| cost.tail_us)),
+    Field::wide("ACTUAL", |decision| ms(decision.observed.exposed_us)),
+    Field::wide("TPOT MS", |decision| predicted(decision, |cost| cost.tpot_us)),
+    Field::wide("ACTUAL", |decision| ms(decision.observed.tpot_us)),
+    Field::new("OUTCOME", outcome),
+    Field::wide("MODEL", |decision| cell(&decision.model)),
 ];
 
-fn outcome(decision: &Value) -> Cell {
-    if let Some(reason) = decision["refused"].as_str() {
-        return word(format_args!("refused: {reason}"), false);
+fn placed(decision: &Decision) -> Option<&Placement> {
+    decision.refused.is_none().then_some(&decision.placement)
+}
+
+fn predicted(decision: &Decision, term: fn(&Cost) -> u64) -> Cell {
+    ms(placed(decision).map(|placed| term(&placed.cost)))
+}
+
+fn outcome(decision: &Decision) -> Cell {
+    match (&decision.refused, decision.observed.outcome) {
+        (Some(reason), _) => word(format_args!("refused: {reason}"), false),
+        (None, Some(outcome)) => word(variant(&outcome), outcome == Outcome::Done),
+        (None, None) => word("running", true),
     }
-    let outcome = decision["observed"]["outcome"].as_str();
-    word(outcome.unwrap_or("running"), matches!(outcome, None | Some("done")))
 }
 
 /// Milliseconds since 1970 as the time of the day, UTC.
@@ -188,14 +197,15 @@ pub(super) fn clock(at_ms: u64) -> String {
     format!("{:02}:{:02}:{:02}.{:03}", seconds / 3600 % 24, seconds / 60 % 60, seconds % 60, at_ms % 1000)
 }
 
-fn decisions(answer: &Value) -> Page {
-    let page = Page::new().objects("request", "request", DECISIONS, &answer["decisions"]);
-    let missing: Vec<String> = list(&answer["missing"]).iter().map(text).collect();
+fn decisions(Decisions { decisions, missing, .. }: &Decisions) -> Page {
+    let page = Page::new().rows(DECISIONS, decisions).with_names("request", decisions.iter().map(|decision| &decision.request));
     if missing.is_empty() { page } else { page.line(format_args!("no answer from {}", missing.join(", "))) }
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{from_value, json};
+
     use super::*;
 
     #[test]
@@ -204,15 +214,15 @@ mod tests {
             "decode_cached_blocks": 0, "reason": "cheapest", "hot": {"blocks": 2, "requests": 9},
             "cost": {"total_us": 7000, "queue_us": 1000, "spread_us": -500},
             "alternatives": [{"prefill": "prefill-2", "decode": "decode-1", "total_us": 9000, "cost": {"total_us": 9000, "tail_us": 2300}}]});
-        let page = explained(&decision);
+        let page = explained(&from_value(decision).unwrap());
         let text = page.render(false, false);
         assert!(text.starts_with("prefill on prefill-1 (has 2 blocks), decode where it is prefilled"), "{text}");
         let rows: Vec<Vec<&str>> = text.lines().map(|line| line.split_whitespace().collect()).collect();
         assert_eq!(rows[1], ["cheapest"]);
         assert!(text.contains("first 2 blocks were requested 9 times"), "{text}");
         let of = |node| rows.iter().find(|row| row.first() == Some(&node)).unwrap().clone();
-        assert_eq!(of("prefill-1"), ["prefill-1", "-", "7.0", "1.0", "-", "-", "-", "-", "-", "-", "-0.5", "-"]);
-        assert_eq!(of("prefill-2")[..6], ["prefill-2", "decode-1", "9.0", "-", "-", "2.3"]);
+        assert_eq!(of("prefill-1"), ["prefill-1", "-", "7.0", "1.0", "0.0", "0.0", "0.0", "0.0", "0.0", "0.0", "-0.5", "0.0"]);
+        assert_eq!(of("prefill-2")[..6], ["prefill-2", "decode-1", "9.0", "0.0", "0.0", "2.3"]);
         assert_eq!(page.names, ["node/prefill-1"]);
     }
 
@@ -223,7 +233,7 @@ mod tests {
              "prefill_cached_blocks": 2, "cost": {"ttft_us": 5000}, "observed": {"cached_tokens": 32, "ttft_us": 6100, "outcome": "done"}},
             {"request": "ff", "refused": "no usable node"},
         ]});
-        let page = decisions(&answer);
+        let page = decisions(&from_value(answer).unwrap());
         let text = page.render(false, false);
         let row: Vec<&str> = text.lines().nth(1).unwrap().split_whitespace().collect();
         assert_eq!(row, ["01:02:03.004", "001122334455", "40", "p", "d", "2", "32", "5.0", "6.1", "done"]);

@@ -9,7 +9,7 @@ use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
-use millrace_core::cluster::Cluster;
+use millrace_cluster::cluster::Cluster;
 use serde::{Deserialize, Serialize};
 
 use millrace_log::SNAPSHOT_BYTES_MAX;
@@ -138,8 +138,8 @@ fn parse(bytes: &[u8]) -> Result<(Head, Cluster)> {
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::cluster::Command;
-    use millrace_core::identity::TenantKey;
+    use millrace_cluster::cluster::Command;
+    use millrace_types::identity::TenantKey;
 
     use super::*;
 
@@ -148,7 +148,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
         let mut cluster = Cluster::new();
-        cluster.apply(7, &Command::PutTenant { name: "t".into(), key: TenantKey([3; 32]) });
+        cluster.apply_entry(7, &Command::PutTenant { name: "t".into(), key: TenantKey([3; 32]) }.into());
         let state = cluster.snapshot();
         let head = Head { cluster: "c".into(), replica: "c-1".into(), applied: 7, fresh: true, bytes: state.len() as u64 };
         let mut writer = Writer::create(&path, &head).unwrap();

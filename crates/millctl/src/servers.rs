@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use clap::Args;
-use millrace_net::telemetry::tell;
+use millrace_telemetry::tell;
 
 use crate::api_address::ApiAddress;
 use crate::cluster_file::{ClusterFile, FILE};

@@ -1,95 +1,60 @@
 //! Agent sessions in `cluster status`, `top`, `cache stat` and `doctor`: each model's working set against its limit.
 
-use serde::Deserialize;
-use serde_json::Value;
+use millrace_admin::sessions::{Sessions, WorkingSet};
 
 use crate::table::{Cell, Page, Tone, cell};
 
 /// From this share of its limit on, the working set may have no space for a typical session. The alert has the same threshold.
 const NEARLY_FULL_PERCENT: u64 = 90;
 
-/// The sessions of one model.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct Sessions {
-    pub model: String,
-    pub active: u64,
-    working_set_tokens: u64,
-    limit_tokens: Option<u64>,
-    capacity_tokens: u64,
-    /// Turns that wait now.
-    pub waiting: u64,
-    /// New sessions that got 429, since the gateways started.
-    pub refused: u64,
-    pub last_refused_ago_ms: Option<u64>,
-    /// Turns whose client left while they waited.
-    pub abandoned: u64,
-    pub last_abandoned_ago_ms: Option<u64>,
+/// Whether the model's nodes have reported their caches.
+pub(crate) fn has_limit(set: &WorkingSet) -> bool {
+    set.limit_tokens.is_some_and(|tokens| tokens > 0)
 }
 
-impl Sessions {
-    /// The models of an admin answer whose nodes have reported their caches. Releases up to 0.4.0 report none.
-    pub(crate) fn of_answer(answer: &Value) -> Vec<Self> {
-        let mut models = Vec::<Self>::deserialize(&answer["sessions"]).unwrap_or_default();
-        models.retain(|sessions| sessions.limit_tokens() > 0);
-        models
-    }
-
-    fn limit_tokens(&self) -> u64 {
-        self.limit_tokens.unwrap_or(0)
-    }
-
-    fn is_nearly_full(&self) -> bool {
-        self.percent() >= NEARLY_FULL_PERCENT
-    }
-
-    /// The working set against the limit and the capacity, in words.
-    pub(crate) fn usage(&self) -> String {
-        format!(
-            "{} tokens, {} % of the limit of {} (capacity {})",
-            self.working_set_tokens,
-            self.percent(),
-            self.limit_tokens(),
-            self.capacity_tokens
-        )
-    }
-
-    fn percent(&self) -> u64 {
-        self.working_set_tokens.saturating_mul(100) / self.limit_tokens().max(1)
-    }
-
-    fn cells(&self) -> Vec<Cell> {
-        let tone = if self.is_nearly_full() { Tone::Warn } else { Tone::Plain };
-        let mut cells = vec![
-            cell(format_args!("sessions of {}: {}", self.model, self.active)),
-            cell(format_args!("working set {}", self.usage())).tone(tone),
-        ];
-        if self.waiting > 0 {
-            cells.push(cell(format_args!("waiting {}", self.waiting)).tone(Tone::Warn));
-        }
-        if self.refused > 0 {
-            cells.push(cell(format_args!("refused {}", self.refused)));
-        }
-        cells
-    }
+/// The working set against the limit and the capacity, in words.
+pub(crate) fn usage(set: &WorkingSet) -> String {
+    let limit_tokens = set.limit_tokens.unwrap_or(0);
+    format!(
+        "{} tokens, {} % of the limit of {limit_tokens} (capacity {})",
+        set.working_set_tokens,
+        percent(set),
+        set.capacity_tokens
+    )
 }
 
-/// Adds a line for each model of an admin answer.
-pub(crate) fn add_lines(mut page: Page, answer: &Value) -> Page {
-    for sessions in Sessions::of_answer(answer) {
-        page = page.cells(sessions.cells());
+/// Adds a line for each model that has a limit.
+pub(crate) fn add_lines(page: Page, models: &[Sessions]) -> Page {
+    models.iter().filter(|sessions| has_limit(&sessions.working_set)).fold(page, |page, sessions| page.cells(cells(sessions)))
+}
+
+fn percent(set: &WorkingSet) -> u64 {
+    set.working_set_tokens.saturating_mul(100) / set.limit_tokens.unwrap_or(0).max(1)
+}
+
+fn cells(Sessions { working_set: set, waiting, refused, .. }: &Sessions) -> Vec<Cell> {
+    let tone = if percent(set) >= NEARLY_FULL_PERCENT { Tone::Warn } else { Tone::Plain };
+    let mut cells = vec![
+        cell(format_args!("sessions of {}: {}", set.model, set.active)),
+        cell(format_args!("working set {}", usage(set))).tone(tone),
+    ];
+    if *waiting > 0 {
+        cells.push(cell(format_args!("waiting {waiting}")).tone(Tone::Warn));
     }
-    page
+    if *refused > 0 {
+        cells.push(cell(format_args!("refused {refused}")));
+    }
+    cells
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, from_value, json};
 
     use super::*;
 
-    fn lines(answer: &Value) -> String {
-        add_lines(Page::new(), answer).render(false, false)
+    fn lines(models: Value) -> String {
+        add_lines(Page::new(), &from_value::<Vec<_>>(models).unwrap()).render(false, false)
     }
 
     #[test]
@@ -97,9 +62,9 @@ mod tests {
         let full = json!({"model": "m", "active": 4, "working_set_tokens": 665, "limit_tokens": 700, "capacity_tokens": 1000,
             "waiting": 2, "refused": 5});
         assert_eq!(
-            lines(&json!({"sessions": [full, {"model": "without nodes", "limit_tokens": null}]})),
+            lines(json!([full, {"model": "without nodes", "limit_tokens": null}])),
             "sessions of m: 4   working set 665 tokens, 95 % of the limit of 700 (capacity 1000)   waiting 2   refused 5\n"
         );
-        assert_eq!(lines(&json!({"cluster": "of an older release"})), "");
+        assert_eq!(lines(json!([])), "");
     }
 }

@@ -7,7 +7,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use clap::Subcommand;
 use data_encoding::HEXLOWER;
-use millrace_core::cluster::Cluster;
+use millrace_admin::Request;
+use millrace_admin::snapshot::{Opened, Piece, SnapshotRequest};
+use millrace_cluster::cluster::Cluster;
 use serde_json::{Value, json};
 
 use super::context::Which;
@@ -101,24 +103,19 @@ async fn save(line: &mut Line, file: &Path) -> Result<Head> {
     if !to_stdout && file.exists() {
         return Err(Exit::Conflict.error(format!("{} exists already", file.display())));
     }
-    let opened = line.ask(&json!({"q": "snapshot", "op": "open"})).await?;
-    let head: Head = serde_json::from_value(opened.clone()).context("the answer")?;
-    let id = opened["id"].as_u64().context("the answer has no id")?;
+    let Opened { id, cluster, replica, applied, fresh, bytes } = line.ask(&Request::Snapshot(SnapshotRequest::Open)).await?;
+    let head = Head { cluster, replica, applied, fresh, bytes };
     let mut writer = if to_stdout { Writer::to_stdout(&head) } else { Writer::create(file, &head) }?;
     let mut offset = 0;
     while offset < head.bytes {
-        let piece = line.ask(&json!({"q": "snapshot", "op": "read", "id": id, "offset": offset})).await?;
-        let piece = piece["data"]
-            .as_str()
-            .and_then(|data| HEXLOWER.decode(data.as_bytes()).ok())
-            .filter(|piece| !piece.is_empty())
-            .context("an invalid chunk")?;
+        let Piece { data } = line.ask(&Request::Snapshot(SnapshotRequest::Read { id, offset })).await?;
+        let piece = HEXLOWER.decode(data.as_bytes()).ok().filter(|piece| !piece.is_empty()).context("an invalid chunk")?;
         writer.push(&piece)?;
         offset += piece.len() as u64;
     }
     writer.finish()?;
     // It would be forgotten by itself.
-    let _ = line.ask(&json!({"q": "snapshot", "op": "close", "id": id})).await;
+    let _ = line.ask::<()>(&Request::Snapshot(SnapshotRequest::Close { id })).await;
     Ok(head)
 }
 
@@ -148,7 +145,7 @@ const NODES: &[Column] = &[
 
 /// What a file holds. Keys are not shown.
 fn inspect(Head { cluster: name, replica, applied, bytes, fresh }: &Head, cluster: &Cluster) -> (Value, Page) {
-    let node = |node: &millrace_core::cluster::Node| {
+    let node = |node: &millrace_cluster::cluster::Node| {
         let blocks = cluster.holders().tally(node.node).map_or(0, |tally| tally.blocks);
         json!({
             "name": node.name, "kind": node.role.as_str(), "state": node.state.as_str(), "cordoned": node.cordoned,
@@ -183,8 +180,8 @@ mod tests {
     #[test]
     fn an_inspection_shows_names_and_no_keys() {
         let mut cluster = Cluster::new();
-        let key = millrace_core::identity::TenantKey([0x5a; 32]);
-        cluster.apply(3, &millrace_core::cluster::Command::PutTenant { name: "acme".into(), key });
+        let key = millrace_types::identity::TenantKey([0x5a; 32]);
+        cluster.apply_entry(3, &millrace_cluster::cluster::Command::PutTenant { name: "acme".into(), key }.into());
         let head = Head { cluster: "c".into(), applied: 3, ..Head::default() };
         let (answer, page) = inspect(&head, &cluster);
         let text = page.render(false, false);

@@ -1,6 +1,8 @@
-//! What people see of an answer: pages of lines and tables. An answer is JSON, and a column names the field that it shows. Columns are as wide
-//! as their widest cell, two spaces between, figures to the right; a cell may have a tone, which becomes a colour on a terminal and nothing
-//! elsewhere.
+//! What people see of a command's result: pages of lines and tables.
+//!
+//! A table of an admin response has a [`Field`] for each column, which reads a typed row. A table of JSON that a command has made itself has
+//! [`Column`]s, which name a field. Columns are as wide as their widest cell, two spaces between, figures to the right; a cell may have a
+//! tone, which becomes a colour on a terminal and nothing elsewhere.
 
 use std::fmt::Display;
 
@@ -77,10 +79,34 @@ pub fn list(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
+/// A value, or `-` for none.
+pub fn or_dash(value: Option<impl Display>) -> String {
+    value.map_or_else(|| "-".into(), |value| value.to_string())
+}
+
+/// The cell of [`or_dash`].
+pub fn optional(value: Option<impl Display>) -> Cell {
+    cell(or_dash(value))
+}
+
+/// The word that JSON has for a variant without fields.
+pub fn variant(variant: &impl serde::Serialize) -> String {
+    text(&serde_json::to_value(variant).unwrap_or_default())
+}
+
+/// Names with commas between them, or `-` for none.
+pub fn joined(names: &[String]) -> String {
+    if names.is_empty() { "-".into() } else { names.join(",") }
+}
+
 /// `yes`, or `no` in the tone of a warning.
-pub fn yes_no(value: &Value) -> Cell {
-    let yes = *value == true;
+pub fn flag(yes: bool) -> Cell {
     word(if yes { "yes" } else { "no" }, yes)
+}
+
+/// [`flag`] of a JSON value.
+pub fn yes_no(value: &Value) -> Cell {
+    flag(*value == true)
 }
 
 /// A word as it should be (`good`), or to be looked at.
@@ -93,26 +119,55 @@ pub fn state(value: &Value) -> Cell {
     word(text(value), value == "up")
 }
 
-/// What should not be there: to be looked at, unless it is nothing or 0.
-pub fn warning(value: &Value) -> Cell {
-    unwanted(value, Tone::Warn)
+/// A count that is to be looked at unless it is 0.
+pub fn unwanted(count: u64) -> Cell {
+    cell(count).tone(if count == 0 { Tone::Plain } else { Tone::Warn })
 }
 
-/// What should not be there: broken, unless it is nothing or 0.
-pub fn failure(value: &Value) -> Cell {
-    unwanted(value, Tone::Bad)
+/// A problem in `tone`, or `-` for none.
+pub fn problem(text: Option<&str>, tone: Tone) -> Cell {
+    optional(text).tone(if text.is_some() { tone } else { Tone::Plain })
 }
 
-fn unwanted(value: &Value, tone: Tone) -> Cell {
-    cell(text(value)).tone(if value.is_null() || *value == 0 { Tone::Plain } else { tone })
+/// A time in microseconds, such as `57.7 s`; `-` for none.
+pub fn time(us: Option<u64>) -> String {
+    or_dash(us.map(|us| duration(us as f64 / 1e3)))
 }
 
-/// A time in microseconds, such as `57.7 s`.
-pub(crate) fn time(us: &Value) -> Cell {
-    cell(us.as_f64().map_or("-".into(), |us| duration(us / 1e3)))
+pub fn size(bytes: u64) -> Cell {
+    cell(bytesize::ByteSize(bytes))
 }
 
-/// One column of a table.
+/// One column of a table of typed rows.
+pub struct Field<Row> {
+    title: &'static str,
+    /// Whether it is shown without `-o wide`, and with it.
+    is_shown: [bool; 2],
+    cell: fn(&Row) -> Cell,
+}
+
+impl<Row> Field<Row> {
+    pub const fn new(title: &'static str, cell: fn(&Row) -> Cell) -> Self {
+        Self { title, is_shown: [true, true], cell }
+    }
+
+    /// A column that `-o wide` adds.
+    pub const fn wide(title: &'static str, cell: fn(&Row) -> Cell) -> Self {
+        Self { title, is_shown: [false, true], cell }
+    }
+
+    /// A column that `-o wide` leaves out, since it has a longer form of it.
+    pub const fn narrow(title: &'static str, cell: fn(&Row) -> Cell) -> Self {
+        Self { title, is_shown: [true, false], cell }
+    }
+
+    /// The same, but for `-o wide` only unless it `matters`.
+    pub const fn wide_unless(self, matters: bool) -> Self {
+        Self { is_shown: [matters, true], ..self }
+    }
+}
+
+/// One column of a table of JSON rows.
 #[derive(Clone, Copy)]
 pub struct Column {
     title: &'static str,
@@ -136,11 +191,6 @@ impl Column {
     /// The same, for `-o wide` only.
     pub const fn wide(self) -> Self {
         Self { is_shown: [false, true], ..self }
-    }
-
-    /// The same, but not for `-o wide`, which has a longer form of it.
-    pub(crate) const fn narrow(self) -> Self {
-        Self { is_shown: [true, false], ..self }
     }
 
     /// The same with cells of another form.
@@ -205,7 +255,21 @@ impl Page {
         self
     }
 
-    /// Adds the names of objects of one kind; `field` has the name of each that has one.
+    /// [`Self::table`] of typed rows.
+    pub fn rows<'a, Row: 'a>(mut self, fields: &[Field<Row>], rows: impl IntoIterator<Item = &'a Row>) -> Self {
+        let head = fields.iter().map(|field| (field.title, field.is_shown)).collect();
+        let rows = rows.into_iter().map(|row| fields.iter().map(|field| (field.cell)(row)).collect()).collect();
+        self.parts.push(Part::Table(Table { head, rows }));
+        self
+    }
+
+    /// Adds the names of objects of one kind, for `-o name`.
+    pub fn with_names(mut self, kind: &str, names: impl IntoIterator<Item = impl Display>) -> Self {
+        self.names.extend(names.into_iter().map(|name| format!("{kind}/{}", terminal(&name.to_string()))));
+        self
+    }
+
+    /// [`Self::with_names`] of JSON objects; `field` has the name of each that has one.
     pub fn named<'a>(mut self, kind: &str, field: &str, objects: impl IntoIterator<Item = &'a Value>) -> Self {
         let names = objects.into_iter().map(|object| &object[field]).filter(|name| !name.is_null());
         self.names.extend(names.map(|name| format!("{kind}/{}", terminal(&text(name)))));

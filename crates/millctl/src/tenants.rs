@@ -8,18 +8,20 @@ use anyhow::Result;
 use bytesize::ByteSize;
 use clap::{Args, Subcommand};
 use data_encoding::HEXLOWER;
-use millrace_core::cluster::ApiKeyDigest;
-use millrace_net::telemetry::tell;
-use serde_json::{Value, json};
+use millrace_admin::Request;
+use millrace_admin::tenants::{
+    self, Key, KeyList, KeyRevoked, KeyRotated, LimitScope, ServiceTier, StoredResponses, Tenant, TenantDeleted, TenantList,
+    TenantRequest,
+};
+use millrace_cluster::cluster::ApiKeyDigest;
+use millrace_telemetry::tell;
+use serde::Serialize;
 
 use super::exit::Exit;
 use super::output::{Ask, Change, Line};
-use super::table::{Cell, Column, Page, cell, column, list, text};
+use super::table::{Cell, Field, Page, cell, joined, optional, variant};
 use millrace_api::auth::API_KEY_PREFIX;
 use millrace_api::response_store::parse_time;
-
-/// The field of an answer that says that the first tenant has closed the API.
-const CLOSED: &str = "auth_required_turned_on";
 
 #[derive(Subcommand, Debug)]
 pub enum Tenants {
@@ -190,77 +192,91 @@ fn parse_slo(text: &str) -> Result<OwnSlo, String> {
     Ok(slo)
 }
 
+impl Limits {
+    fn wanted(self) -> tenants::Limits {
+        tenants::Limits {
+            running_max: self.running_max,
+            prompt_tokens_per_minute: self.prompt_tokens_per_minute,
+            uncached_tokens_per_minute: self.uncached_tokens_per_minute,
+            limit_scope: self.limit_scope.map(|scope| if scope == "cluster" { LimitScope::Cluster } else { LimitScope::Gateway }),
+            answer_tokens_max: self.answer_tokens_max,
+            kv_quota_bytes: self.kv_quota.map(|size| size.as_u64()),
+            priority_grant: self.priority_grant.map(u64::from),
+            weight: self.weight.map(u64::from),
+            service_tier: self.service_tier.map(|tier| if tier == "flex" { ServiceTier::Flex } else { ServiceTier::Default }),
+            slo_ttft_ms: self.slo.map(|slo| slo.ttft_ms),
+            slo_tpot_ms: self.slo.map(|slo| slo.tpot_ms),
+        }
+    }
+}
+
+/// What `create` and `rotate-key` print. It lacks the response's digest, which nobody should take for the key.
+#[derive(Serialize)]
+struct Made {
+    name: String,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    auth_required_turned_on: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key: Option<String>,
+}
+
 pub async fn run(command: Tenants) -> Result<()> {
-    let limited = |op: &str, name: &str, limits: Limits| {
-        let Limits {
-            running_max,
-            prompt_tokens_per_minute,
-            uncached_tokens_per_minute,
-            limit_scope,
-            answer_tokens_max,
-            kv_quota,
-            priority_grant,
-            weight,
-            service_tier,
-            slo,
-        } = limits;
-        // A coordinator of release 0.8 refuses these operations, where it would ignore the fields.
-        let has_newer_fields = slo.is_some() || uncached_tokens_per_minute.is_some() || limit_scope.is_some();
-        let op = if has_newer_fields { format!("{op}_v2") } else { op.to_owned() };
-        json!({"q": "tenants", "op": op, "name": name, "running_max": running_max,
-            "prompt_tokens_per_minute": prompt_tokens_per_minute, "answer_tokens_max": answer_tokens_max,
-            "uncached_tokens_per_minute": uncached_tokens_per_minute, "limit_scope": limit_scope,
-            "kv_quota_bytes": kv_quota.map(|size| size.as_u64()), "priority_grant": priority_grant, "weight": weight,
-            "service_tier": service_tier, "slo_ttft_ms": slo.map(|slo| slo.ttft_ms), "slo_tpot_ms": slo.map(|slo| slo.tpot_ms)})
-    };
     match command {
-        Tenants::List(ask) => ask.show(json!({"q": "tenants", "op": "list"}), tenants).await,
-        Tenants::Show { name, ask } => ask.show(json!({"q": "tenants", "op": "show", "name": name}), tenant).await,
+        Tenants::List(ask) => ask.show(Request::Tenants(TenantRequest::List), tenants).await,
+        Tenants::Show { name, ask } => ask.show(Request::Tenants(TenantRequest::Show { name }), tenant).await,
         Tenants::Create { name, limits, no_key, allow_unauthenticated, change } => {
-            let mut query = limited("create", &name, limits);
-            query["allow_unauthenticated"] = json!(allow_unauthenticated);
-            keyed(&change, &format!("make the tenant {name}"), query, !no_key).await
+            if change.dry_run {
+                return change.plan(&format!("make the tenant {name}"));
+            }
+            let key = (!no_key).then(new_key);
+            let api_key = key.as_deref().map(hex_digest);
+            let request = TenantRequest::Create { name, api_key, allow_unauthenticated, limits: limits.wanted() };
+            create(&change, &Request::Tenants(request), key).await
         }
         Tenants::Set { name, limits, change } => {
-            change.apply(&format!("change the limits of {name}"), limited("set", &name, limits), tenant).await
+            let plan = format!("change the limits of {name}");
+            change.apply(&plan, Request::Tenants(TenantRequest::Set { name, limits: limits.wanted() }), tenant).await
         }
         Tenants::RotateKey { name, keep, change } => {
-            let query = json!({"q": "tenants", "op": "rotate_key", "name": name, "keep": keep});
-            keyed(&change, &format!("make a new key for {name}"), query, true).await
+            if change.dry_run {
+                return change.plan(&format!("make a new key for {name}"));
+            }
+            let key = new_key();
+            let request = Request::Tenants(TenantRequest::RotateKey { name, api_key: hex_digest(&key), keep });
+            let KeyRotated { name, .. } = Line::ask_once(&change.which, &request).await?;
+            let shown = Made { name, auth_required_turned_on: false, key: Some(key) };
+            change.shape.print(&shown, &made(&shown))
         }
-        Tenants::Keys { name, ask } => ask.show(json!({"q": "tenants", "op": "keys", "name": name}), keys).await,
+        Tenants::Keys { name, ask } => ask.show(Request::Tenants(TenantRequest::Keys { name }), keys).await,
         Tenants::RevokeKey { name, key, change } => {
-            let digest = digest_of(&key)?;
-            let query = json!({"q": "tenants", "op": "revoke_key", "name": name, "api_key": digest});
-            change.apply(&format!("revoke the key {digest:.8} of {name}"), query, revoked).await
+            let api_key = digest_of(&key)?;
+            let plan = format!("revoke the key {api_key:.8} of {name}");
+            change.apply(&plan, Request::Tenants(TenantRequest::RevokeKey { name, api_key }), revoked).await
         }
-        Tenants::Responses { name, ask } => ask.show(json!({"q": "tenants", "op": "responses", "name": name}), responses).await,
+        Tenants::Responses { name, ask } => {
+            ask.show(Request::Tenants(TenantRequest::Responses { name, unused_for_s: None }), responses).await
+        }
         Tenants::PruneResponses { name, older_than, change, .. } => {
-            let query =
-                json!({"q": "tenants", "op": "responses", "name": name, "unused_for_s": older_than.unwrap_or_default().as_secs()});
-            change.apply(&format!("delete stored responses of {name}"), query, responses).await
+            let plan = format!("delete stored responses of {name}");
+            let unused_for_s = Some(older_than.unwrap_or_default().as_secs());
+            change.apply(&plan, Request::Tenants(TenantRequest::Responses { name, unused_for_s }), responses).await
         }
         Tenants::Delete { name, yes, change } => {
             if !yes && !change.dry_run {
                 let hint = format!("millctl tenants delete {} --yes", millrace_files::escape::shell(&name));
                 return Err(Exit::Usage.hinted(format!("deleting {name} ends its keys and its requests"), hint));
             }
-            let query = json!({"q": "tenants", "op": "delete", "name": name});
-            change.apply(&format!("delete the tenant {name}"), query, deleted).await
+            let plan = format!("delete the tenant {name}");
+            change.apply(&plan, Request::Tenants(TenantRequest::Delete { name }), deleted).await
         }
     }
 }
 
-/// Asks for a change that comes with a fresh API key, and shows the key with the answer.
-async fn keyed(change: &Change, plan: &str, mut query: Value, with_key: bool) -> Result<()> {
-    if change.dry_run {
-        return change.plan(plan);
-    }
-    let key = with_key.then(new_key);
-    query["api_key"] = json!(key.as_ref().map(|key| HEXLOWER.encode(&ApiKeyDigest::of(key).0)));
+/// Creates a tenant, and shows its `key`.
+async fn create(change: &Change, request: &Request, key: Option<String>) -> Result<()> {
     let ask = async |line: &mut Line| {
-        let answer = line.ask(&query).await?;
-        if answer[CLOSED] == true {
+        let tenant: Tenant = line.ask(request).await?;
+        if tenant.auth_required_turned_on {
             crate::config::record_auth(&line.reach, true);
             // On standard error, so that it is seen with every format of the output.
             tell(
@@ -268,25 +284,21 @@ async fn keyed(change: &Change, plan: &str, mut query: Value, with_key: bool) ->
                  `millctl config set auth.required=false` serves them again",
             );
         }
-        Ok(answer)
+        Ok(tenant)
     };
-    let answer = Line::with(&change.which, ask).await?;
-
-    // Not with the digest that the answer has: nobody should take that for the key.
-    let mut shown = json!({"name": answer["name"]});
-    if answer[CLOSED] == true {
-        shown[CLOSED] = json!(true);
-    }
-    if let Some(key) = key {
-        shown["key"] = json!(key);
-    }
+    let Tenant { name, auth_required_turned_on, .. } = Line::with(&change.which, ask).await?;
+    let shown = Made { name, auth_required_turned_on, key };
     change.shape.print(&shown, &made(&shown))
+}
+
+fn hex_digest(key: &str) -> String {
+    HEXLOWER.encode(&ApiKeyDigest::of(key).0)
 }
 
 /// The digits that name a key to the cluster. The key itself does not leave this process.
 fn digest_of(key: &str) -> Result<String> {
     if key.starts_with(API_KEY_PREFIX) {
-        return Ok(HEXLOWER.encode(&ApiKeyDigest::of(key).0));
+        return Ok(hex_digest(key));
     }
     if (8..=64).contains(&key.len()) && key.bytes().all(|digit| digit.is_ascii_hexdigit()) {
         return Ok(key.to_ascii_lowercase());
@@ -299,86 +311,80 @@ fn new_key() -> String {
     format!("{API_KEY_PREFIX}{}", HEXLOWER.encode(&rand::random::<[u8; 32]>()))
 }
 
-const COLUMNS: &[Column] = &[
-    column("NAME", "name"),
-    column("KEYS", "api_keys").by(|keys| cell(list(keys).len())),
-    column("DIGESTS", "api_keys"),
-    column("RUNNING MAX", "running_max").by(limit),
-    column("PROMPT TOKENS/MIN", "prompt_tokens_per_minute").by(limit),
-    column("UNCACHED TOKENS/MIN", "uncached_tokens_per_minute").by(limit),
-    column("LIMIT SCOPE", "limit_scope"),
-    column("OUTPUT MAX", "answer_tokens_max").by(limit),
-    column("KV QUOTA", "kv_quota_bytes")
-        .by(|bytes| bytes.as_u64().filter(|bytes| *bytes > 0).map_or(cell("-"), |b| cell(ByteSize(b)))),
-    column("PRIORITY GRANT", "priority_grant").by(limit),
-    column("WEIGHT", "weight"),
-    column("TIER", "service_tier"),
-    column("SLO", "").by(own_slo),
+const FIELDS: &[Field<Tenant>] = &[
+    Field::new("NAME", |tenant| cell(&tenant.name)),
+    Field::new("KEYS", |tenant| cell(tenant.api_keys.len())),
+    Field::new("DIGESTS", |tenant| cell(joined(&tenant.api_keys))),
+    Field::new("RUNNING MAX", |tenant| limit(tenant.running_max.into())),
+    Field::new("PROMPT TOKENS/MIN", |tenant| limit(tenant.prompt_tokens_per_minute)),
+    Field::new("UNCACHED TOKENS/MIN", |tenant| limit(tenant.uncached_tokens_per_minute)),
+    Field::new("LIMIT SCOPE", |tenant| cell(variant(&tenant.limit_scope))),
+    Field::new("OUTPUT MAX", |tenant| limit(tenant.answer_tokens_max.into())),
+    Field::new("KV QUOTA", |tenant| optional((tenant.kv_quota_bytes > 0).then_some(ByteSize(tenant.kv_quota_bytes)))),
+    Field::new("PRIORITY GRANT", |tenant| limit(tenant.priority_grant)),
+    Field::new("WEIGHT", |tenant| cell(tenant.weight)),
+    Field::new("TIER", |tenant| cell(variant(&tenant.service_tier))),
+    Field::new("SLO", own_slo),
 ];
 
-fn own_slo(tenant: &Value) -> Cell {
-    let limit = |name: &str| tenant[format!("slo_{name}_ms")].as_u64().filter(|ms| *ms > 0).map(|ms| format!("{name}={ms}ms"));
-    let limits = Vec::from_iter(["ttft", "tpot"].into_iter().filter_map(limit));
-    if limits.is_empty() { cell("-") } else { cell(limits.join(",")) }
+const KEYS: &[Field<Key>] =
+    &[Field::new("DIGEST", |key| cell(&key.digest)), Field::new("LAST USED", |key| optional(key.last_used.as_ref()))];
+
+fn own_slo(tenant: &Tenant) -> Cell {
+    let own = [("ttft", tenant.slo_ttft_ms), ("tpot", tenant.slo_tpot_ms)].into_iter().filter(|(_, ms)| *ms > 0);
+    cell(joined(&Vec::from_iter(own.map(|(name, ms)| format!("{name}={ms}ms")))))
 }
 
-fn limit(value: &Value) -> Cell {
-    if *value == 0 { cell("-") } else { cell(text(value)) }
+/// 0 is no limit.
+fn limit(value: u64) -> Cell {
+    optional((value > 0).then_some(value))
 }
 
-fn tenants(answer: &Value) -> Page {
-    let keys = if answer["auth_required"] == true { "refused" } else { "the default tenant's" };
-    let head = format!("requests without a key are {keys}");
-    Page::new().line(head).objects("tenant", "name", COLUMNS, &answer["tenants"])
+fn tenants(list: &TenantList) -> Page {
+    let fate = if list.auth_required { "refused" } else { "the default tenant's" };
+    let page = Page::new().line(format_args!("requests without a key are {fate}"));
+    page.rows(FIELDS, &list.tenants).with_names("tenant", list.tenants.iter().map(|tenant| &tenant.name))
 }
 
-fn tenant(answer: &Value) -> Page {
-    let page = Page::new().table(COLUMNS, [answer]).named("tenant", "name", [answer]);
-    match &answer["stored_responses"] {
-        Value::Null => page,
-        stored => page.line(format_args!("stored responses: {}", share_of_quota(stored))),
-    }
-}
-
-fn keys(answer: &Value) -> Page {
-    Page::new().objects("key", "digest", &[column("DIGEST", "digest"), column("LAST USED", "last_used")], &answer["keys"])
-}
-
-fn revoked(answer: &Value) -> Page {
-    let [name, digest, left] = ["name", "revoked", "keys_left"].map(|field| text(&answer[field]));
-    Page::new().line(format_args!("key {digest} of {name} is revoked; keys left: {left}")).named("tenant", "name", [answer])
-}
-
-fn responses(answer: &Value) -> Page {
-    let (name, count, removed) = (text(&answer["name"]), text(&answer["responses"]), text(&answer["removed"]));
-    let line = format!("stored responses of {name}: {count}, {}; {removed} removed now", share_of_quota(answer));
-    Page::new().line(line).named("tenant", "name", [answer])
-}
-
-fn share_of_quota(stored: &Value) -> String {
-    let [bytes, quota] = ["bytes", "quota_bytes"].map(|field| ByteSize(stored[field].as_u64().unwrap_or(0)));
-    format!("{bytes} of {quota}")
-}
-
-/// A tenant that was made or got a key, and the key.
-fn made(answer: &Value) -> Page {
-    let page = Page::new().line(format_args!("tenant {}", text(&answer["name"]))).named("tenant", "name", [answer]);
-    match answer["key"].as_str() {
-        Some(key) => {
-            page.line(format_args!("key {key}   (shown once)")).line(format_args!("digest {}", ApiKeyDigest::of(key).short()))
-        }
+fn tenant(tenant: &Tenant) -> Page {
+    let page = Page::new().rows(FIELDS, [tenant]).with_names("tenant", [&tenant.name]);
+    match tenant.stored_responses.flatten() {
+        Some(stored) => page.line(format_args!("stored responses: {} of {}", ByteSize(stored.bytes), ByteSize(stored.quota_bytes))),
         None => page,
     }
 }
 
-fn deleted(answer: &Value) -> Page {
-    let (name, dropped) = (text(&answer["name"]), text(&answer["dropped"]));
-    let page = Page::new().named("tenant", "name", [answer]);
-    page.line(format_args!("tenant {name} is deleted; {dropped} of its cached blocks are dropped"))
+fn keys(list: &KeyList) -> Page {
+    Page::new().rows(KEYS, &list.keys).with_names("key", list.keys.iter().map(|key| &key.digest))
+}
+
+fn revoked(KeyRevoked { name, revoked, keys_left }: &KeyRevoked) -> Page {
+    Page::new().line(format_args!("key {revoked} of {name} is revoked; keys left: {keys_left}")).with_names("tenant", [name])
+}
+
+fn responses(StoredResponses { name, responses, bytes, removed, quota_bytes, .. }: &StoredResponses) -> Page {
+    let share = format!("{} of {}", ByteSize(*bytes), ByteSize(*quota_bytes));
+    Page::new()
+        .line(format_args!("stored responses of {name}: {responses}, {share}; {removed} removed now"))
+        .with_names("tenant", [name])
+}
+
+fn made(Made { name, key, .. }: &Made) -> Page {
+    let page = Page::new().line(format_args!("tenant {name}")).with_names("tenant", [name]);
+    let Some(key) = key else { return page };
+    page.line(format_args!("key {key}   (shown once)")).line(format_args!("digest {}", ApiKeyDigest::of(key).short()))
+}
+
+fn deleted(TenantDeleted { name, dropped, .. }: &TenantDeleted) -> Page {
+    Page::new()
+        .line(format_args!("tenant {name} is deleted; {dropped} of its cached blocks are dropped"))
+        .with_names("tenant", [name])
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{from_value, json};
+
     use super::*;
 
     #[test]
@@ -400,7 +406,7 @@ mod tests {
     #[test]
     fn a_list_says_what_becomes_of_requests_without_a_key() {
         let list = json!({"tenants": [{"name": "acme", "api_keys": ["01ab"], "running_max": 3}], "auth_required": true});
-        let page = tenants(&list);
+        let page = tenants(&from_value(list).unwrap());
         let text = page.render(false, false);
         assert!(text.starts_with("requests without a key are refused\n"), "{text}");
         assert!(text.contains("\nacme"), "{text}");

@@ -12,17 +12,20 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use bytesize::ByteSize;
 use clap::Args;
+use millrace_admin::Request;
+use millrace_admin::health::{Figures, TransferTotals};
+use millrace_admin::members::Member;
+use millrace_admin::nodes::{Blocks, Node};
+use millrace_admin::requests::{RequestList, RequestRecord, RequestsQuery};
+use millrace_admin::status::Status;
 use millrace_files::units::duration;
-use serde::Deserialize;
-use serde_json::{Value, json};
 
 use self::history::History;
 use self::terminal::{Key, Screen};
-use super::cluster::{heading, quorum, unknown};
+use super::cluster::{add_unknown, heading, quorum};
 use super::output::{Line, colours_wanted, write_out};
 use super::requests::{COLUMNS, REQUESTS};
-use super::table::{Cell, Column, Page, Tone, cell, column, list, text, time, word};
-use millrace_api::traffic::Figures;
+use super::table::{Cell, Field, Page, Tone, cell, optional, variant, word};
 
 /// Characters of a bar.
 const BAR: usize = 10;
@@ -44,9 +47,9 @@ pub struct TopArgs {
 /// A look at the cluster.
 struct Look {
     at: Instant,
-    status: Value,
+    status: Status,
     /// The newest requests, oldest first.
-    requests: Value,
+    requests: Vec<RequestRecord>,
 }
 
 pub async fn run(args: TopArgs) -> Result<()> {
@@ -88,7 +91,7 @@ async fn watch(line: &mut Line, screen: &Screen, mut last: Look, interval: Durat
         pause = interval;
         match next {
             Ok(next) => {
-                let members = list(&next.status["members"]);
+                let members = &next.status.members;
                 history.push(running(members), Rates::between(&last, &next, members).output_tokens_s);
                 page_shown = page(&last, &next, &history);
                 last = next;
@@ -102,11 +105,12 @@ async fn watch(line: &mut Line, screen: &Screen, mut last: Look, interval: Durat
 }
 
 async fn look(line: &mut Line) -> Result<Look> {
-    let status = line.ask(&json!({"q": "status"})).await?;
+    let status = line.ask(&Request::Status).await?;
     let at = Instant::now();
-    // The rest of the page is still of use if this is refused, as by a release that keeps no requests.
-    let mut listed = line.ask(&json!({"q": "requests", "limit": REQUESTS_SHOWN})).await.unwrap_or_default();
-    Ok(Look { at, status, requests: listed["requests"].take() })
+    // The rest of the page is of use without the requests.
+    let newest = Request::Requests(RequestsQuery { limit: Some(REQUESTS_SHOWN), ..RequestsQuery::default() });
+    let listed: RequestList = line.ask(&newest).await.unwrap_or_default();
+    Ok(Look { at, status, requests: listed.requests })
 }
 
 /// Counts a second, and shares.
@@ -123,29 +127,27 @@ struct Rates {
 }
 
 /// A gateway's counters. Its `traffic` counts each input and choice of a request, so requests are taken from `http_requests`.
-fn traffic(member: &Value) -> Option<Figures> {
-    let mut figures = Figures::deserialize(&member["traffic"]).ok()?;
-    figures.ended = member["http_requests"]["completed"].as_u64().unwrap_or(figures.ended);
-    figures.failed = member["http_requests"]["failed"].as_u64().unwrap_or(figures.failed);
-    Some(figures)
+fn traffic(member: &Member) -> Option<Figures> {
+    let requests = member.health.http_requests;
+    member.reachable.then_some(Figures { ended: requests.completed, failed: requests.failed, ..member.health.traffic })
 }
 
-fn running(members: &[Value]) -> u64 {
+fn running(members: &[Member]) -> u64 {
     members.iter().filter_map(open_requests).sum()
 }
 
-fn open_requests(member: &Value) -> Option<u64> {
-    member["http_requests"]["open"].as_u64().or(member["requests"].as_u64())
+fn open_requests(member: &Member) -> Option<u64> {
+    member.reachable.then_some(member.health.http_requests.open)
 }
 
 /// Whether all is well, or what is not.
-fn health(status: &Value) -> Cell {
-    if status["quorum"] != true {
+fn health(status: &Status) -> Cell {
+    if !status.quorum {
         return quorum(status);
     }
-    let gateways = list(&status["members"]).iter().filter(|member| member["reachable"] != true || !member["failure"].is_null());
-    let nodes = list(&status["nodes"]).iter().filter(|node| node["usable"] != true && node["state"] != "left");
-    let models = list(&status["models"]).iter().filter(|model| model["ready"] == false);
+    let gateways = status.members.iter().filter(|member| !member.is_well());
+    let nodes = status.nodes.iter().filter(|node| node.is_missing());
+    let models = status.models.iter().filter(|model| !model.ready);
     let counts =
         [(models.count(), "model", "not ready"), (gateways.count(), "gateway", "down"), (nodes.count(), "node", "not serving")];
     let problems = counts.iter().filter(|(count, ..)| *count > 0);
@@ -156,8 +158,8 @@ fn health(status: &Value) -> Cell {
 
 impl Rates {
     /// Of some gateways of the later look. One that did not answer before has done nothing that we saw.
-    fn between(before: &Look, now: &Look, members: &[Value]) -> Self {
-        let done = |member: &Value| Some(traffic(member)?.since(traffic(earlier(before, member)?)?));
+    fn between(before: &Look, now: &Look, members: &[Member]) -> Self {
+        let done = |member: &Member| Some(traffic(member)?.since(traffic(earlier(before, member)?)?));
         let seconds = now.at.saturating_duration_since(before.at).as_secs_f64();
         Self::of(members.iter().filter_map(done).fold(Figures::default(), Figures::plus), seconds)
     }
@@ -176,33 +178,21 @@ impl Rates {
     }
 }
 
-const GATEWAYS: &[Column] = &[
-    column("GATEWAY", "member.name"),
-    column("ROLE", "member").by(|member| word(text(&member["role"]), member["reachable"] == true)),
-    column("RUNNING", "running"),
-    column("REQ/S", "requests_s"),
-    column("TOKENS/S", "tokens_s"),
-    column("HIT %", "hit"),
-    column("TTFT", "ttft_us").by(time),
-    column("LAG", "member.lag"),
-];
-
-const NODES: &[Column] = &[
-    column("NODE", "name"),
-    column("KIND", "kind"),
-    column("STATE", "").by(|node| word(text(&node["state"]), node["usable"] == true)),
-    column("RUNNING", "running"),
-    column("WAITING", "waiting"),
-    column("QUEUED", "queued_tokens"),
-    column("POOL", "blocks").by(bar),
-    column("IN USE", "blocks").by(share_in_use),
+const NODES: &[Field<Node>] = &[
+    Field::new("NODE", |node| cell(&node.name)),
+    Field::new("KIND", |node| cell(&node.kind)),
+    Field::new("STATE", |node| word(node.state.as_str(), node.usable)),
+    Field::new("RUNNING", |node| cell(node.running)),
+    Field::new("WAITING", |node| cell(node.waiting)),
+    Field::new("QUEUED", |node| cell(node.queued_tokens)),
+    Field::new("POOL", |node| bar(&node.blocks)),
+    Field::new("IN USE", |node| share_in_use(&node.blocks)),
 ];
 
 /// The pool: `#` in use, `+` cached and free on demand, `.` free.
-fn bar(blocks: &Value) -> Cell {
-    let count = |field: &str| blocks[field].as_u64();
-    let (Some(in_use), Some(evictable)) = (count("in_use"), count("evictable")) else { return cell("?".repeat(BAR)) };
-    let total = count("total").unwrap_or(0).max(1);
+fn bar(blocks: &Blocks) -> Cell {
+    let (Some(in_use), Some(evictable)) = (blocks.in_use, blocks.evictable) else { return cell("?".repeat(BAR)) };
+    let total = blocks.total.max(1);
     let cells = |blocks: u64| (blocks.min(total) as usize * BAR).div_ceil(total as usize).min(BAR);
     let used = cells(in_use);
     let held = cells(in_use + evictable).max(used) - used;
@@ -210,82 +200,93 @@ fn bar(blocks: &Value) -> Cell {
     cell(text).tone(if used == BAR { Tone::Warn } else { Tone::Plain })
 }
 
-fn share_in_use(blocks: &Value) -> Cell {
-    let counts = blocks["in_use"].as_u64().zip(blocks["total"].as_u64());
-    cell(counts.map_or("-".into(), |(in_use, total)| format!("{} %", in_use * 100 / total.max(1))))
+fn share_in_use(blocks: &Blocks) -> Cell {
+    optional(blocks.in_use.map(|in_use| format!("{} %", in_use * 100 / blocks.total.max(1))))
 }
 
-/// A gateway as an earlier look saw it.
-fn earlier<'a>(before: &'a Look, member: &Value) -> Option<&'a Value> {
-    list(&before.status["members"]).iter().find(|earlier| earlier["name"] == member["name"])
+/// A gateway as an earlier look saw it, if it answered then.
+fn earlier<'a>(before: &'a Look, member: &Member) -> Option<&'a Member> {
+    before.status.members.iter().find(|earlier| earlier.name == member.name && earlier.reachable)
 }
 
-/// The KV transfers between two looks. `None` if no gateway counts them, as those of releases up to 0.7.0 do not.
-fn transfers(before: &Look, now: &Look, seconds: f64) -> Option<String> {
-    let members = list(&now.status["members"]);
-    let total = |member: &Value, field: &str| member["kv_transfers"][field].as_u64();
-    let ever = members.iter().filter_map(|member| total(member, "count")).reduce(u64::saturating_add)?;
-    let [count, bytes, exposed_us] = ["count", "bytes", "exposed_us"].map(|field| {
-        let grown = |member: &Value| {
-            let now = total(member, field)?;
+/// The KV transfers between two looks.
+fn transfers(before: &Look, now: &Look, seconds: f64) -> String {
+    let answering = || now.status.members.iter().filter(|member| member.reachable);
+    let ever = answering().map(|member| member.health.kv_transfers.count).fold(0, u64::saturating_add);
+    let growth = |total: fn(&TransferTotals) -> u64| {
+        let of_gateway = |member: &Member| {
+            let now = total(&member.health.kv_transfers);
             // A gateway that has restarted counts from 0.
-            Some(now.checked_sub(total(earlier(before, member)?, field)?).unwrap_or(now) as f64)
+            Some(now.checked_sub(total(&earlier(before, member)?.health.kv_transfers)).unwrap_or(now) as f64)
         };
-        members.iter().filter_map(grown).fold(0.0, |sum, grown| sum + grown)
-    });
+        answering().filter_map(of_gateway).fold(0.0, |sum, grown| sum + grown)
+    };
+    let count = growth(|totals| totals.count);
+    let bytes = growth(|totals| totals.bytes);
+    let exposed_us = growth(|totals| totals.exposed_us);
 
     let a_second = |amount: f64| if seconds > 0.0 { amount / seconds } else { 0.0 };
     let exposed = if count > 0.0 { duration(exposed_us / count / 1e3) } else { "-".into() };
     let rate = ByteSize(a_second(bytes) as u64);
-    Some(format!("KV transfers {:.1}/s, {ever} ever   {rate}/s   after prefill {exposed}", a_second(count)))
+    format!("KV transfers {:.1}/s, {ever} ever   {rate}/s   after prefill {exposed}", a_second(count))
+}
+
+fn add_gateways(page: Page, before: &Look, now: &Look) -> Page {
+    let fields: &[Field<(&Member, Rates)>] = &[
+        Field::new("GATEWAY", |(member, _)| cell(&member.name)),
+        Field::new("ROLE", |(member, _)| word(variant(&member.role), member.reachable)),
+        Field::new("RUNNING", |(member, _)| optional(open_requests(member))),
+        Field::new("REQ/S", |(_, rates)| cell(format_args!("{:.1}", rates.requests_s))),
+        Field::new("TOKENS/S", |(_, rates)| cell(format_args!("{:.1}", rates.output_tokens_s))),
+        Field::new("HIT %", |(_, rates)| optional(rates.hit.map(|hit| format!("{hit:.1}")))),
+        Field::new("TTFT", |(_, rates)| optional(rates.ttft_us.map(|us| duration(us / 1e3)))),
+        Field::new("LAG", |(member, _)| optional(member.lag)),
+    ];
+    let rows = now.status.members.iter().map(|member| (member, Rates::between(before, now, std::slice::from_ref(member))));
+    page.rows(fields, &Vec::from_iter(rows))
 }
 
 fn page(before: &Look, now: &Look, history: &History) -> Page {
     let seconds = now.at.saturating_duration_since(before.at).as_secs_f64();
-    let (status, members) = (&now.status, list(&now.status["members"]));
+    let status = &now.status;
+    let members = &status.members;
     let all = Rates::between(before, now, members);
     let ever = members.iter().filter_map(traffic).fold(Figures::default(), Figures::plus);
-    let gateway = |member: &Value| {
-        let Rates { requests_s, output_tokens_s, hit, ttft_us, .. } = Rates::between(before, now, std::slice::from_ref(member));
-        json!({
-            "member": member, "requests_s": format!("{requests_s:.1}"), "tokens_s": format!("{output_tokens_s:.1}"),
-            "hit": hit.map(|hit| format!("{hit:.1}")), "ttft_us": ttft_us, "running": open_requests(member),
-        })
-    };
-    let gateways: Vec<Value> = members.iter().map(gateway).collect();
-    let head = ["cluster", "model"].map(|field| heading(status, field));
     let running = running(members);
     let share = |hit: Option<f64>| hit.map_or("-".into(), |hit| format!("{hit:.1} %"));
     let (hit, hit_ever) = (share(all.hit), share(Rates::of(ever, 0.0).hit));
     let ttft = all.ttft_us.map_or("-".into(), |us| duration(us / 1e3));
     let page = Page::new()
         .fit(COLUMNS)
-        .cells([health(status)].into_iter().chain(head))
+        .cells([health(status)].into_iter().chain(heading(status)))
         .line(format_args!(
             "running {running}   {:.1} requests/s   {:.1} failed/s   ended {}   failed {}",
             all.requests_s, all.failed_s, ever.ended, ever.failed
         ))
         .line(format_args!("prompt {:.0} tokens/s   output {:.1} tokens/s", all.prompt_tokens_s, all.output_tokens_s))
         .line(format_args!("cache hit {hit} now, {hit_ever} ever   first token {ttft}"));
-    let page = transfers(before, now, seconds).into_iter().fold(page, Page::line);
-    let page = super::sessions::add_lines(history.add_lines(page), status);
-    let page = unknown(page, status).table(GATEWAYS, &gateways);
-    let page = tenants::add_table(page, status).table(NODES, list(&status["nodes"]));
-    if list(&now.requests).is_empty() { page } else { page.table(REQUESTS, list(&now.requests).iter().rev()) }
+    let page = page.line(transfers(before, now, seconds));
+    let page = super::sessions::add_lines(history.add_lines(page), &status.sessions);
+    let page = add_gateways(add_unknown(page, &status.unknown), before, now);
+    let page = tenants::add_table(page, &status.tenants).rows(NODES, &status.nodes);
+    if now.requests.is_empty() { page } else { page.rows(REQUESTS, now.requests.iter().rev()) }
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{from_value, json};
+
     use super::*;
 
     fn look(at: Instant, ended: u64, output: u64) -> Look {
         let traffic = json!({"ended": ended, "prompt_tokens": ended * 100, "cached_tokens": ended * 25, "output_tokens": output,
             "first_tokens": ended, "first_token_us": ended * 8000});
         let node = json!({"name": "prefill-1", "kind": "prefill", "state": "up", "usable": true, "blocks": {"total": 32, "in_use": 8, "evictable": 8, "free": 16}});
-        let members = json!([{"name": "c-1", "role": "leader", "reachable": true, "requests": 3, "traffic": traffic,
+        let members = json!([{"name": "c-1", "role": "leader", "reachable": true, "http_requests": {"open": 3, "completed": ended}, "traffic": traffic,
             "kv_transfers": {"count": ended, "bytes": ended << 20, "exposed_us": ended * 3000}}, {"name": "c-2", "role": "unknown"}]);
-        let status = json!({"cluster": "x", "model": "m", "quorum": true, "members": members, "nodes": [node]});
-        Look { at, status, requests: Value::Null }
+        let status =
+            json!({"cluster": "x", "models": [{"name": "m", "ready": true}], "quorum": true, "members": members, "nodes": [node]});
+        Look { at, status: from_value(status).unwrap(), requests: Vec::new() }
     }
 
     fn page(before: &Look, now: &Look) -> Page {
@@ -295,11 +296,11 @@ mod tests {
     #[test]
     fn health_comes_first_long_names_fit_and_a_request_of_many_inputs_counts_once() {
         let mut now = look(Instant::now(), 26, 0);
-        now.status["model"] = "meta-llama/Llama-3.3-70B-Instruct".into();
-        now.status["cluster"] = "production-millrace-europe-west".into();
-        now.status["nodes"][0]["name"] = "production-millrace-llama-70b-prefill-7d9f8b6c5d-x01kp".into();
-        now.status["members"][0]["http_requests"] = json!({"open": 1, "completed": 3, "failed": 0});
-        now.requests = json!([{"id": "chatcmpl-5d41f0c2", "outcome": "ok", "total_us": 57_731_000}]);
+        now.status.models[0].name = "meta-llama/Llama-3.3-70B-Instruct".into();
+        now.status.cluster = "production-millrace-europe-west".into();
+        now.status.nodes[0].name = "production-millrace-llama-70b-prefill-7d9f8b6c5d-x01kp".into();
+        now.status.members[0].health.http_requests.completed = 3;
+        now.requests = from_value(json!([{"id": "chatcmpl-5d41f0c2", "outcome": "ok", "total_us": 57_731_000}])).unwrap();
 
         let text = page(&now, &now).render(false, false);
         assert!(text.starts_with("1 gateway down   cluster production") && text.contains("ended 3 "), "{text}");
@@ -330,6 +331,9 @@ mod tests {
         let now = Instant::now();
         let text = page(&look(now, 10, 1000), &look(now, 10, 1000)).render(false, false);
         assert!(text.contains("0.0 requests/s") && text.contains("cache hit - now"), "{text}");
-        assert_eq!(bar(&json!({"total": 0, "in_use": 9, "evictable": 9})), cell("#".repeat(BAR)).tone(Tone::Warn));
+        assert_eq!(
+            bar(&from_value(json!({"total": 0, "in_use": 9, "evictable": 9})).unwrap()),
+            cell("#".repeat(BAR)).tone(Tone::Warn)
+        );
     }
 }

@@ -28,9 +28,6 @@ pub struct Ids {
 }
 
 impl Behavior {
-    /// For the released functions, which sent no session id and never retried.
-    pub(crate) const RELEASED: Self = Self { retries: Retries::NONE, no_session_ids: true, no_cache_marks: true };
-
     /// The session that a request names to the server.
     #[must_use]
     pub const fn session_id(self, request: &Planned) -> Option<u32> {

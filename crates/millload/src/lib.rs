@@ -11,33 +11,27 @@
 extern crate millrace_files;
 
 pub mod arrivals;
-#[doc(hidden)]
 pub mod behavior;
 pub mod cache;
 pub mod client;
 pub mod clock;
 pub mod command;
 pub mod compare;
-#[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
-mod compat;
 mod describe;
 pub mod experiment;
 pub mod faults;
 pub mod figures;
 mod generate;
 pub mod golden;
-#[doc(hidden)]
 pub mod kind;
 pub mod lengths;
 pub mod live;
 pub mod local;
-#[doc(hidden)]
 pub mod mix;
 pub mod network;
 pub mod plan;
 pub mod record;
 pub mod report;
-#[doc(hidden)]
 pub mod retry;
 pub mod rng;
 pub mod run;
@@ -47,7 +41,6 @@ pub mod served;
 pub mod server;
 pub mod sessions;
 pub mod summary;
-#[doc(hidden)]
 pub mod tenants;
 mod time_unit;
 pub mod trace;

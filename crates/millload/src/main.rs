@@ -11,8 +11,9 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Subcommand};
 use millload::command::{Arguments, main as run};
+use millrace_options::flags::fit_help;
 
-use crate::planner::{Planner, fit_help};
+use crate::planner::Planner;
 
 fn main() -> ExitCode {
     let command = || Planner::augment_subcommands(Arguments::command());

@@ -190,7 +190,6 @@ pub fn has_closed_loop(plan: &Plan) -> bool {
 }
 
 /// The requests that arrive at their own pace, which are those of the tenants that are no closed loop.
-#[doc(hidden)]
 #[must_use]
 pub fn open_requests(plan: &Plan) -> Vec<&Planned> {
     let tenant = |request: &Planned| class_and_kind(plan, request.class).0;

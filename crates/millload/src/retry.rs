@@ -33,9 +33,6 @@ pub struct Refusal {
 }
 
 impl Retries {
-    /// For the released functions, which never retried.
-    pub(crate) const NONE: Self = Self { max_retries: Some(0) };
-
     /// The wait before the next try of a refused request that has had `retries`; `None` if it has ended.
     ///
     /// `Retry-After` never shortens the backoff. Servers send 1 s when they know no better, and ten such waits would end a session

@@ -27,9 +27,6 @@ use super::mix::Queued;
 use super::plan::{Plan, Planned};
 use super::record::{Outcome, Record};
 
-#[allow(deprecated)]
-pub use crate::compat::run;
-
 /// Planned tokens of answers above which single gaps are not kept: 256 MB of them.
 pub const GAPS_MAX: u64 = 64 << 20;
 /// Bytes of bodies that each thread writes in advance.
@@ -72,11 +69,13 @@ pub struct Options {
     pub begin: Option<Instant>,
 }
 
-/// How requests are sent, beyond the released [`Options`].
-pub(crate) struct Client {
-    pub tls: Option<Tls>,
+/// How the clients connect and behave, and which keys they send.
+#[derive(Default)]
+pub struct Client {
+    pub(crate) tls: Option<Tls>,
+    /// Their retries, session ids and cache marks.
     pub behavior: Behavior,
-    pub tenants: Arc<TenantClients>,
+    pub(crate) tenants: Arc<TenantClients>,
 }
 
 /// What a run with tenants sends beyond its plan.
@@ -110,7 +109,10 @@ pub struct Ran {
 }
 
 /// Runs a plan to its end, or until `stop`. Blocks; `started` is set when the clock starts.
-pub(crate) fn replay(
+///
+/// # Errors
+/// Threads or sockets cannot be had.
+pub fn replay(
     plan: &Arc<Plan>,
     options: &Options,
     client: &Client,

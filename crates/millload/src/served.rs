@@ -16,7 +16,6 @@ const GROUPS_MAX: u32 = 8;
 
 /// The figures under `served` in `result.json` and `size.json`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
-#[non_exhaustive]
 pub struct Served {
     /// Of all requests that count.
     #[serde(flatten)]
@@ -27,7 +26,6 @@ pub struct Served {
 
 /// What became of some requests.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
-#[non_exhaustive]
 pub struct Tally {
     /// Tokens of the shortest prompt.
     pub prompt_tokens_min: u64,

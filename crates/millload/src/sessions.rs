@@ -12,7 +12,6 @@ use crate::summary::About;
 
 /// The figures under `sessions` in `result.json`. A session counts if its first turn does, so the warm-up is left out.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
-#[non_exhaustive]
 pub struct Sessions {
     /// Sessions whose first turn was sent.
     pub offered: usize,
@@ -38,7 +37,6 @@ pub struct Sessions {
 
 /// Percentiles by nearest rank. Unlike those of requests, they are given for any number of values.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
-#[non_exhaustive]
 pub struct Waits {
     /// The median.
     pub p50: f64,
@@ -51,7 +49,6 @@ pub struct Waits {
 /// The turns that were served from the warm-up's end until the load fell. The load of a closed loop falls when a user finds no
 /// further session, and that of an open one when its last session has arrived.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
-#[non_exhaustive]
 pub struct Steady {
     /// The length of that time.
     pub seconds: f64,
@@ -81,7 +78,6 @@ impl Sessions {
     }
 
     /// The same for a run that is known to have had its full load until `end_ns`.
-    #[doc(hidden)]
     #[must_use]
     pub fn until(about: &About, plan: &Plan, records: &[Record], end_ns: Option<u64>) -> Option<Self> {
         if plan.requests.iter().all(|request| request.session.is_none()) {

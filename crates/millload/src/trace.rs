@@ -200,7 +200,6 @@ pub fn plan(args: &TraceArgs) -> Result<Plan> {
 }
 
 /// A plan with the recorded lengths and sharing, in as few pieces as is easy. `plan verify --against` does not apply to it.
-#[doc(hidden)]
 pub fn compact_plan(args: TraceArgs) -> Result<Plan> {
     make_plan(args, true)
 }
@@ -238,7 +237,6 @@ fn make_plan(mut args: TraceArgs, joins_blocks: bool) -> Result<Plan> {
 }
 
 /// The KV block size of the cluster that recorded the trace of `plan`, if `millctl cache record` wrote it.
-#[doc(hidden)]
 #[must_use]
 pub fn recorded_block_tokens(plan: &Plan) -> Option<u16> {
     let tokens = [16, 32, 64, 128, 256].into_iter().find(|tokens| u32::from(*tokens) == plan.header.block_tokens)?;

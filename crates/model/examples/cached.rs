@@ -2,17 +2,19 @@
 //!
 //! Without a cache every token computes all tokens before it anew: the time for n tokens grows with the square of n. With one it computes itself
 //! alone, and reads: the time grows with n. `make cached` fetches GPT-2 and runs this.
-#![allow(deprecated)]
 
 use std::fmt::Write as _;
+use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::time::Instant;
 
 use clap::Parser;
 use millrace_checkpoint::Checkpoint;
-use millrace_model::{Compute, Dtype, ModelEngine, Settings, Switch, bench};
-use millrace_types::engine::{Engine, Step};
+use millrace_model::{Compute, ModelEngine, Settings, bench};
+use millrace_options::Switch;
+use millrace_types::engine::{Engine, StepInput};
 use millrace_types::ids::TokenId;
+use millrace_types::layout::Dtype;
 use tch::Device;
 
 type Failure = Box<dyn std::error::Error>;
@@ -80,10 +82,10 @@ fn write(engine: &mut ModelEngine, prompt: &[TokenId], tokens: usize, cached: bo
     let begin = Instant::now();
     while seconds.len() < tokens {
         let start = if cached { computed } else { 0 };
-        let row = bench::row(&all[start..], start, 0..engine.slab().slots());
+        let row = bench::greedy_row(&all[start..], start, 0..engine.slab().slots());
         computed = all.len();
-        let sampled = engine.step(&Step { rows: vec![row] }, &mut |_| ())?;
-        all.extend(sampled.first().map(|sampled| sampled.token));
+        let output = engine.execute(StepInput::new(vec![row]), &mut |_| ControlFlow::Continue(()))?;
+        all.extend(output.rows[0].token.as_ref().map(|token| token.id));
         seconds.push(begin.elapsed().as_secs_f64());
     }
     Ok((all.split_off(prompt.len()), seconds))

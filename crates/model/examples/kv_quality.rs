@@ -8,16 +8,18 @@
 //! cargo run --release --example kv_quality -- --model model.gguf README.md docs/*.md
 //! cargo run --release --example kv_quality -- --model model.gguf --speed
 //! ```
-#![allow(deprecated)]
 
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use clap::Parser;
 use millrace_checkpoint::Checkpoint;
-use millrace_model::{Compute, Dtype, KvDtype, ModelEngine, Settings, Switch, bench};
-use millrace_types::engine::{Engine, Row, Step};
+use millrace_model::{Compute, ModelEngine, Settings, bench};
+use millrace_options::Switch;
+use millrace_types::engine::{Engine, StepInput, StepRow};
 use millrace_types::ids::TokenId;
+use millrace_types::layout::{Dtype, KvDtype};
 use tch::Device;
 
 type Failure = Box<dyn std::error::Error>;
@@ -71,8 +73,8 @@ fn open(args: &Args, (dtype, kv_dtype): (Dtype, KvDtype), tokens: usize) -> Resu
 }
 
 /// `tokens` from position `start` on of the sequence that has the slots from `first` on.
-fn row(tokens: &[TokenId], start: usize, first: usize) -> Row {
-    bench::row(tokens, start, first..first + (start + tokens.len()).div_ceil(BLOCK_TOKENS.into()))
+fn row(tokens: &[TokenId], start: usize, first: usize) -> StepRow {
+    bench::greedy_row(tokens, start, first..first + (start + tokens.len()).div_ceil(BLOCK_TOKENS.into()))
 }
 
 /// What one type of KV gives beside another.
@@ -139,9 +141,9 @@ fn quality(args: &Args) -> Result<(), Failure> {
             let window = &tokens[last * window / args.windows..][..=context + SCORED];
             let mut logits = Vec::new();
             for engine in &mut engines {
-                engine.step(&Step { rows: vec![row(&window[..context], 0, 0)] }, &mut |_| ())?;
+                engine.execute(StepInput::new(vec![row(&window[..context], 0, 0)]), &mut |_| ControlFlow::Continue(()))?;
                 let rows = (context..context + SCORED).map(|at| row(&window[at..=at], at, 0)).collect();
-                logits.push(engine.logits(&Step { rows }, &mut |_| ())?);
+                logits.push(engine.logits(&StepInput::new(rows), &mut |_| ())?);
             }
             let rows = |which: usize| logits[which].chunks_exact(engines[which].vocab());
             for (((f32, bf16), int8), &right) in rows(0).zip(rows(1)).zip(rows(2)).zip(&window[context + 1..]) {
@@ -200,9 +202,9 @@ fn made_up(tokens: usize, vocab: usize) -> Vec<TokenId> {
 }
 
 fn prompt_rate(engine: &mut ModelEngine, tokens: usize) -> Result<f64, Failure> {
-    let step = Step { rows: vec![row(&made_up(tokens, engine.vocab()), 0, 0)] };
+    let step = StepInput::new(vec![row(&made_up(tokens, engine.vocab()), 0, 0)]);
     let begin = Instant::now();
-    engine.step(&step, &mut |_| ())?;
+    engine.execute(step.clone(), &mut |_| ControlFlow::Continue(()))?;
     Ok(tokens as f64 / begin.elapsed().as_secs_f64())
 }
 
@@ -211,7 +213,7 @@ fn decode_rate(engine: &mut ModelEngine, (batch, context): (usize, usize), steps
     let slab = engine.slab().clone();
     let tokens = made_up(context + steps, engine.vocab());
     let blocks = engine.layout().blocks(context + steps);
-    engine.step(&Step { rows: vec![row(&tokens[..context], 0, 0)] }, &mut |_| ())?;
+    engine.execute(StepInput::new(vec![row(&tokens[..context], 0, 0)]), &mut |_| ControlFlow::Continue(()))?;
     for slot in blocks..batch * blocks {
         for layer in 0..slab.layers() {
             slab.write(slot, layer).copy_from_slice(&slab.read(slot % blocks, layer));
@@ -223,7 +225,7 @@ fn decode_rate(engine: &mut ModelEngine, (batch, context): (usize, usize), steps
             begin = Instant::now();
         }
         let rows = (0..batch).map(|sequence| row(&tokens[at..=at], at, sequence * blocks)).collect();
-        engine.step(&Step { rows }, &mut |_| ())?;
+        engine.execute(StepInput::new(rows), &mut |_| ControlFlow::Continue(()))?;
     }
     Ok((batch * (steps - 1)) as f64 / begin.elapsed().as_secs_f64())
 }

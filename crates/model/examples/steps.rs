@@ -13,13 +13,15 @@ use std::path::Path;
 use std::sync::Arc;
 
 use clap::Parser;
+use millrace_checkpoint::spec::GpuStep;
 use millrace_model::args::ComputeArgs;
 use millrace_model::bench::Agents;
 use millrace_model::open::{ModelOptions, Opened};
-use millrace_model::pool_size::{PoolSize, StepLimits};
-use millrace_model::{Dtype, sampler};
+use millrace_model::sampler;
+use millrace_options::PoolSize;
 use millrace_types::engine::{StepInput, StepRow};
 use millrace_types::ids::{AttemptId, RequestId, Slot};
+use millrace_types::layout::Dtype;
 
 #[derive(Parser)]
 struct Args {
@@ -35,12 +37,12 @@ struct Args {
     #[arg(long, default_value_t = 64)]
     max_num_seqs: u32,
     #[command(flatten)]
-    compute: ComputeArgs,
+    engine: millrace_options::EngineFlags,
 }
 
 fn main() -> Result<(), Box<dyn Error>> {
     let (args, mut opened, mut vocab) = (Args::parse(), None, 0);
-    let compute = args.compute.paged_on_gpu();
+    let compute = ComputeArgs::from(args.engine).paged_on_gpu();
     let options = ModelOptions { path: Path::new(""), name: None, dtype: args.dtype, block_tokens: 16, slots: args.kv_blocks };
     if millrace_model::ranks::child_rank().is_some() {
         compute.follow(&options, 1, &|| (), Arc::new(|_| millrace_c10d::exit_now(1)));
@@ -59,7 +61,7 @@ fn main() -> Result<(), Box<dyn Error>> {
                 drop(opened.take());
                 vocab = millrace_checkpoint::Checkpoint::open(Path::new(path))?.config.vocab_size;
                 let model = ModelOptions { path: Path::new(path), ..options.clone() };
-                let steps = StepLimits::new(args.step_tokens, args.max_num_seqs);
+                let steps = GpuStep::new(args.step_tokens, args.max_num_seqs);
                 let Opened { engine, identity, .. } = opened.insert(compute.open_sized(&model, 1, args.pool_size, steps)?);
                 let blocks = engine.device_report().map_or(0, |report| report.blocks);
                 println!("{}", blocks * u32::from(identity.layout.block_tokens));

@@ -1,35 +1,29 @@
 //! Opens an engine as the flags say, which `millrace-options` declares. Both kinds of node share this.
 
-#[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
-mod compat;
-
 use std::time::Duration;
 
-use clap::Args;
 use millrace_checkpoint::gpu::LimitRange;
 use millrace_checkpoint::hub::Requirements;
 use millrace_options::{EngineFlags, FastPath, StepSize, Weights};
 use millrace_types::engine::FailureHandler;
-use millrace_types::layout::KvCacheDtype;
 
-use crate::compute::{Compute, Switch};
+use crate::compute::Compute;
 use crate::device::DeviceChoice;
 use crate::fast_paths::FastPaths;
 use crate::lora::LoraArgs;
 use crate::open::{EngineKind, ModelOptions, Opened, Placement, Request, Wanted};
-use crate::pool_size::{DeviceSize, PoolError, PoolSize, StepLimits};
+use crate::pool_size::{DeviceSize, PoolError};
 use crate::ranks::{Hosts, Topology, child_rank, follower};
+use millrace_checkpoint::spec::GpuStep;
+use millrace_options::PoolSize;
+use millrace_options::Switch;
 
 /// How the engine computes: a node's flags, and what its process adds to them.
-#[derive(Args, Clone, Debug)]
+#[derive(Clone, Debug)]
 pub struct ComputeArgs {
-    #[command(flatten)]
     flags: EngineFlags,
-    #[arg(skip)]
     hosts: Hosts,
-    #[arg(skip)]
     pages_device_pool: bool,
-    #[arg(skip)]
     wanted: Wanted,
 }
 
@@ -53,9 +47,18 @@ impl ComputeArgs {
         model: &ModelOptions<'_>,
         threads: usize,
         size: PoolSize,
-        steps: StepLimits,
+        steps: GpuStep,
     ) -> Result<Opened, PoolError> {
         self.request(model, threads, Some((size, self.flags.gpu_memory.into(), steps))).open()
+    }
+
+    /// As [`Self::open_sized`], for tests that run steps without a node: exactly [`ModelOptions::slots`] blocks with all their pages,
+    /// no check against the memory limit and no warm-up.
+    ///
+    /// # Errors
+    /// [`PoolError`].
+    pub fn open_unsized(&self, model: &ModelOptions<'_>, threads: usize) -> Result<Opened, PoolError> {
+        self.request(model, threads, None).open()
     }
 
     /// The GPU's default step. `None` on a CPU, and in a rank that another started, which is told the node's.
@@ -70,7 +73,6 @@ impl ComputeArgs {
 
     /// Lets [`Self::open_sized`] lower a GPU's steps within `range`, for a context of `context_tokens` if that is stated. The caller must
     /// keep to the engine's `memory_limits`.
-    #[doc(hidden)]
     #[must_use]
     pub fn within(self, range: LimitRange, context_tokens: Option<usize>) -> Self {
         Self { wanted: Wanted { range: Some(range), context_tokens, ..self.wanted }, ..self }
@@ -104,7 +106,7 @@ impl ComputeArgs {
         &'a self,
         model: &'a ModelOptions<'a>,
         threads: usize,
-        sizing: Option<(PoolSize, DeviceSize, StepLimits)>,
+        sizing: Option<(PoolSize, DeviceSize, GpuStep)>,
     ) -> Request<'a> {
         let EngineFlags { libtorch_above, batch_invariant, weights, kv_dtype, libtorch_decoder, ref fast_paths, .. } = self.flags;
         let device = self.flags.device.into();
@@ -112,7 +114,7 @@ impl ComputeArgs {
         let threads = (threads / topology.as_ref().map_or(1, |own| own.ranks_per_host() * own.nodes_per_host())).max(1);
         // Ranks would measure while they compete for processors, and each would count all free memory as its own.
         let switch = if topology.is_some() && libtorch_above == Switch::Measured { Switch::Never } else { libtorch_above };
-        let compute = Compute { threads, switch, batch_invariant, weights, kv_dtype: kv_dtype.map(KvCacheDtype::in_layout) };
+        let compute = Compute { threads, switch, batch_invariant, weights, kv_dtype };
         let (libtorch_decoder, paths) = (
             libtorch_decoder || fast_paths.mock_driver,
             FastPaths::from(fast_paths).offloading_kv(self.flags.gpu_memory.kv_offload),
@@ -124,7 +126,6 @@ impl ComputeArgs {
             model,
             requirements: self.requirements(topology.as_ref()),
             compute,
-            kv_dtype: kv_dtype.unwrap_or(model.dtype.into()),
             placement: Placement { device, libtorch_decoder, paths, checks_paths, pages_device_pool, sizing },
             engine: self.engine(),
             wanted: Wanted { image_pixels: self.flags.max_image_pixels, ..self.wanted },
@@ -135,13 +136,15 @@ impl ComputeArgs {
     }
 
     fn requirements(&self, topology: Option<&Topology>) -> Requirements {
-        let mut requirements = Requirements::default();
-        requirements.overrides = self.flags.hf_overrides.clone().unwrap_or_default();
-        requirements.parallel.extend(topology.map(|topology| topology.parallel));
-        requirements.adapters.clone_from(&self.flags.lora.lora_modules);
-        requirements.ignores_bundled_adapter = self.flags.lora.ignore_bundled_adapter;
-        requirements.lora_rank_max = Some(self.flags.lora.max_lora_rank.into());
-        requirements
+        let lora = &self.flags.lora;
+        Requirements {
+            overrides: self.flags.hf_overrides.clone().unwrap_or_default(),
+            parallel: topology.map(|topology| topology.parallel).into_iter().collect(),
+            adapters: lora.lora_modules.clone(),
+            ignores_bundled_adapter: lora.ignore_bundled_adapter,
+            lora_rank_max: Some(lora.max_lora_rank.into()),
+            ..Requirements::default()
+        }
     }
 
     fn engine(&self) -> EngineKind {

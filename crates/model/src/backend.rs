@@ -16,7 +16,7 @@ mod tensor_ops;
 pub(crate) mod weights;
 
 use millrace_checkpoint::spec;
-use millrace_kernels::Team;
+use millrace_simd::team::Team;
 use millrace_types::device::{DeviceReport, Prefetch};
 use tch::{Device, Kind, Tensor};
 

@@ -14,22 +14,22 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use millrace_checkpoint::Checkpoint;
-use millrace_kernels::{Isa, Team};
+use millrace_simd::isa::Isa;
+use millrace_simd::team::Team;
 use millrace_types::engine::{Engine, EngineError, StepInput, StepOutput, StepRow};
 use millrace_types::engine::{RowOptions, TokenMask};
 use millrace_types::ids::{AttemptId, RequestId, Slot, TokenId};
 use millrace_types::message::Options;
 use tch::{Device, Kind, Tensor};
 
-#[doc(hidden)]
 pub use self::agents::Agents;
 use self::shared_prefix::SharedPrefix;
-#[allow(deprecated)]
-pub use crate::compat::row;
-use crate::compute::Weights;
 use crate::cpu::libtorch_lacks_bf16;
 use crate::sampler::greedy;
-use crate::{Compute, Dtype, ModelEngine, ModelError, Settings, Switch};
+use crate::{Compute, ModelEngine, ModelError, Settings};
+use millrace_options::Switch;
+use millrace_options::Weights;
+use millrace_types::layout::Dtype;
 
 /// A short context, in tokens.
 const SHORT: usize = 128;
@@ -167,7 +167,7 @@ fn round(limits: &Limits, engines: &mut [(&str, ModelEngine)], plan: &Plan, out:
         }
     }
     if plan.wants(INT8_FIGURE) {
-        out(INT8_FIGURE, millrace_kernels::peak::int8_macs_per_s(&limits.team) / 1e9);
+        out(INT8_FIGURE, millrace_simd::peak::int8_macs_per_s(&limits.team) / 1e9);
     }
     PROMPTS.into_iter().try_for_each(|tokens| prefill(limits, engines, tokens, plan, out))
 }
@@ -307,16 +307,15 @@ fn prompt(engine: &ModelEngine, index: usize, tokens: usize, more: usize) -> Ste
 }
 
 /// `tokens` from position `start` on of a sequence that has these slots. The likeliest token is drawn after them.
-pub(crate) fn greedy_row(tokens: &[TokenId], start: usize, slots: impl IntoIterator<Item = usize>) -> StepRow {
+#[must_use]
+pub fn greedy_row(tokens: &[TokenId], start: usize, slots: impl IntoIterator<Item = usize>) -> StepRow {
     let table: Vec<Slot> = slots.into_iter().map(|slot| Slot(slot as u32)).collect();
     let request = RequestId(table.first().map_or(0, |slot| slot.0.into()));
-    let mut row = StepRow::new(AttemptId { request, attempt: 0 }, tokens.to_vec(), start as u32, table);
-    row.sample = Some(greedy());
-    row
+    let attempt = AttemptId { request, attempt: 0 };
+    StepRow { sample: Some(greedy()), ..StepRow::new(attempt, tokens.to_vec(), start as u32, table) }
 }
 
 /// Gives a row penalties, a bias, a grammar's mask that allows two tokens in three, and five top log probabilities.
-#[doc(hidden)]
 pub fn add_agent_options(row: &mut StepRow, vocab: usize, min_p: f32) {
     let mut options = Options::default();
     let logits = &mut options.logits;

@@ -24,10 +24,7 @@ use millrace_kernels::slab::SlabShape;
 use millrace_kernels::{KvSlab, SlabError};
 use millrace_options::{SpeculativeConfig, SpeculativeMethod};
 use millrace_timing::MockTiming;
-use millrace_types::engine::{
-    Engine, EngineError, FailureHandler, OnLayer, RowOptions, RowResult, Sampled, SampledToken, Step, StepInput, StepOutput,
-    step_by_execute,
-};
+use millrace_types::engine::{Engine, EngineError, EngineInfo, FailureHandler, OnLayer, SampledToken, StepInput, StepOutput};
 use millrace_types::ids::TokenId;
 use millrace_types::layout::{KvLayout, Windows};
 use millrace_types::sampling::mix;
@@ -96,7 +93,6 @@ impl ChecksumEngine {
     ///
     /// # Panics
     /// As [`Self::new`].
-    #[doc(hidden)]
     pub fn over(config: ChecksumConfig, shape: SlabShape, windows: Option<Windows>) -> Result<(Self, Arc<KvSlab>), SlabError> {
         assert!(config.vocab > RESERVED_TOKENS, "a vocabulary of {} has no token to draw", config.vocab);
         let slab = KvSlab::of(shape)?;
@@ -228,41 +224,23 @@ fn seed(hash: u64, token: TokenId, position: u32) -> u64 {
 }
 
 impl Engine for ChecksumEngine {
+    fn info(&self) -> EngineInfo {
+        EngineInfo {
+            pipeline_depth: self.pipeline_depth,
+            schedules_async: self.schedules_async,
+            speculation: self.speculation,
+            reads_by_layer: true,
+            windows: self.windows.clone().filter(|_| !self.keeps_all_states),
+            tokenizer_content: self.tokenizer_content,
+            template_digest: self.template_digest,
+            config_digest: self.config_digest,
+            sampling_defaults: self.sampling_defaults.clone(),
+            ..EngineInfo::default()
+        }
+    }
+
     fn set_failure_handler(&mut self, _: FailureHandler) {
         crate::startup::end();
-    }
-
-    fn speculation(&self) -> Speculation {
-        self.speculation
-    }
-
-    fn schedules_async(&self) -> bool {
-        self.schedules_async
-    }
-
-    fn takes_options_ahead(&self) -> bool {
-        true
-    }
-
-    fn windows(&self) -> Option<Windows> {
-        self.windows.clone().filter(|_| !self.keeps_all_states)
-    }
-
-    fn reads_by_layer(&self) -> bool {
-        true
-    }
-
-    fn step_with(
-        &mut self,
-        step: &Step,
-        _: &[RowOptions],
-        on_layer: &mut dyn FnMut(u16),
-    ) -> Result<(Vec<Sampled>, Vec<RowResult>), EngineError> {
-        Ok((self.step(step, on_layer)?, Vec::new()))
-    }
-
-    fn pipeline_depth(&self) -> usize {
-        self.pipeline_depth
     }
 
     fn submit(&mut self, step: StepInput) -> Result<(), EngineError> {
@@ -274,26 +252,6 @@ impl Engine for ChecksumEngine {
     fn collect(&mut self, on_layer: &mut OnLayer) -> Result<StepOutput, EngineError> {
         let step = self.submitted.pop_front().expect("a step was submitted");
         self.execute(step, on_layer)
-    }
-
-    fn tokenizer_content(&self) -> Option<[u8; 32]> {
-        self.tokenizer_content
-    }
-
-    fn template_digest(&self) -> Option<[u8; 32]> {
-        self.template_digest
-    }
-
-    fn sampling_defaults(&self) -> String {
-        self.sampling_defaults.clone()
-    }
-
-    fn config_digest(&self) -> Option<[u8; 32]> {
-        self.config_digest
-    }
-
-    fn step(&mut self, step: &Step, on_layer: &mut dyn FnMut(u16)) -> Result<Vec<Sampled>, EngineError> {
-        Ok(step_by_execute(self, step, &[], on_layer)?.0)
     }
 
     /// It has no logits, so it ignores what a request or a model's defaults want done to them.

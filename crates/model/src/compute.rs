@@ -3,10 +3,11 @@
 //! The own kernels read weights once, in the form they have in the file, and win where memory is the limit. LibTorch needs a copy of its own
 //! in the engine's type; where a measurement at the start says that it wins for many rows, that copy is made, and the log says so.
 
-pub use millrace_options::{Switch, Weights};
+use millrace_options::{Switch, Weights};
 use millrace_types::layout::KvDtype;
 
-use crate::{Dtype, ModelError};
+use crate::ModelError;
+use millrace_types::layout::Dtype;
 
 /// What an engine may choose.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

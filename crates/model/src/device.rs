@@ -67,7 +67,7 @@ impl DeviceChoice {
     /// # Errors
     /// [`DeviceError`] for a CUDA device that cannot be used.
     pub fn open(self) -> Result<Device, DeviceError> {
-        millrace_kernels::isa::check_hidden_features()
+        millrace_simd::isa::check_hidden_features()
             .map_err(|unknown| LibraryError { path: PathBuf::new(), reason: unknown.to_string() })?;
         let loaded = libtorch_folder(&std::fs::read_to_string("/proc/self/maps").unwrap_or_default());
         // `tch` has the same switch for its check at build time.
@@ -239,7 +239,6 @@ fn folder_of(library: &str, mappings: &str) -> Option<PathBuf> {
 }
 
 /// The PCI address of a GPU. `None` if the driver does not tell: opening the device then says why.
-#[doc(hidden)]
 #[must_use]
 pub fn pci_address(ordinal: usize) -> Option<String> {
     cuda::device_pci_address(ordinal).ok()

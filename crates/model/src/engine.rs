@@ -15,15 +15,15 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use millrace_checkpoint::spec::PageMap;
-use millrace_checkpoint::{Checkpoint, CheckpointError, Extras, ModelConfig, ModelSpec};
+use millrace_checkpoint::{Checkpoint, CheckpointError, ModelConfig, ModelSpec};
 use millrace_kernels::{KvSlab, heap};
-use millrace_types::device::{DeviceReport, Prefetch};
+use millrace_types::device::DeviceReport;
 use millrace_types::engine::{
-    AdapterCache, AdapterLoader, Engine, EngineError, FailureHandler, HeadKv, ImageEncoder, LateMasks, Masker, MemoryLimits,
-    OnLayer, RankGroup, RowOptions, RowOutput, RowResult, Sampled, Step, StepInput, StepOutput, StepRow, step_by_execute,
+    AdapterCache, AdapterLoader, Engine, EngineError, EngineInfo, FailureHandler, ImageEncoder, LateMasks, MemoryLimits, OnLayer,
+    RankGroup, RowOptions, RowOutput, StepInput, StepOutput, StepRow,
 };
-use millrace_types::layout::{KvCacheDtype, KvLayout, Windows};
-use millrace_types::message::{Adapter, GpuDetails, Ranks};
+use millrace_types::layout::{KvDtype, KvLayout, Windows};
+use millrace_types::message::{Adapter, GpuDetails};
 use millrace_types::speculate::Speculation;
 use tch::Device;
 
@@ -45,21 +45,22 @@ use crate::sampling::grammar;
 use crate::sampling::options::{Sampler, StepEdits, with_options};
 use crate::sampling::processors::{Processors, Vocabulary};
 use crate::vision::VisionEncoder;
-use crate::{Compute, Dtype, ModelError};
+use crate::{Compute, ModelError};
+use millrace_types::layout::Dtype;
 
 /// A model with its KV memory.
 pub struct ModelEngine {
     decoder: Passes,
     slab: Arc<KvSlab>,
     layout: KvLayout,
-    windows: Option<Windows>,
+    pub(crate) windows: Option<Windows>,
     pages: PageMap,
     is_recurrent: bool,
     limits: Limits,
     config_digest: [u8; 32],
     sampling_defaults: String,
     sampler: Sampler,
-    speculation: Speculation,
+    pub(crate) speculation: Speculation,
     pub(crate) gpu: Option<GpuDetails>,
     pub(crate) warnings: Vec<(String, String)>,
     pub(crate) memory_limits: MemoryLimits,
@@ -73,8 +74,6 @@ pub struct ModelEngine {
     adapters: Option<AdapterCache>,
     final_norm: Option<FinalNorm>,
     has_lm_head: bool,
-    /// From [`Engine::prefetch`], until [`Engine::device_report`]. A [`StepInput`] carries its own.
-    prefetches: Vec<Prefetch>,
     /// Steps between [`Engine::submit`] and [`Engine::collect`], oldest first, each with its pass unless it has only scored prompts.
     in_flight: VecDeque<(OpenStep, Option<u64>)>,
     /// A launched step after those, until [`Engine::give_masks`].
@@ -139,12 +138,21 @@ impl ModelEngine {
         Self::new(Source::Checkpoint(checkpoint), &checkpoint.spec(), settings, backend)
     }
 
+    /// As [`Self::load`], with the CUDA backend on any device; on the CPU that is slow, and for tests. The device holds `device_blocks`
+    /// of the `settings.slots` blocks in host memory, and no step may need more.
+    ///
+    /// # Errors
+    /// As [`Self::load`].
+    pub fn with_cuda_backend(checkpoint: &Checkpoint, settings: Settings, device_blocks: usize) -> Result<Self, ModelError> {
+        Self::new(Source::Checkpoint(checkpoint), &checkpoint.spec(), settings, BackendChoice::cuda(device_blocks))
+    }
+
     /// The CUDA backend with random weights that are made on the device: for measurements.
     ///
     /// # Errors
     /// As [`Self::load`].
     pub fn random(config: &ModelConfig, layout: KvLayout, settings: Settings) -> Result<Self, ModelError> {
-        let (spec, backend) = (ModelSpec::new(config, &Extras::default()), BackendChoice::cuda(settings.slots));
+        let (spec, backend) = (ModelSpec::new(config), BackendChoice::cuda(settings.slots));
         Self::new(Source::Random(config, layout), &spec, settings, backend)
     }
 
@@ -173,7 +181,7 @@ impl ModelEngine {
             Source::Checkpoint(checkpoint) => (Some(checkpoint), settings.layout(checkpoint)?),
             Source::Random(_, layout) => (None, layout),
         };
-        if matches!(backend, BackendChoice::Cpu { .. }) && layout.cache_dtype() == KvCacheDtype::Fp8 {
+        if matches!(backend, BackendChoice::Cpu { .. }) && layout.dtype == KvDtype::Fp8 {
             let file = checkpoint.map(|checkpoint| checkpoint.path().to_owned()).unwrap_or_default();
             return Err(CheckpointError::Malformed { file, field: "KV dtype".into(), reason: "fp8 needs a GPU".into() }.into());
         }
@@ -229,7 +237,6 @@ impl ModelEngine {
             warnings: Vec::new(),
             memory_limits: MemoryLimits::default(),
             schedules_async: false,
-            prefetches: Vec::new(),
             in_flight: VecDeque::new(),
             unmasked: None,
             windows: if slab.whole_slots() < slab.slots() { spec.kv_windows_or_states(layout) } else { spec.kv_windows(layout) },
@@ -267,17 +274,19 @@ impl ModelEngine {
     /// Computes a step and gives the logits themselves, `[rows that have `sample`, vocab]`.
     ///
     /// # Errors
-    /// As [`Engine::step`].
-    pub fn logits(&mut self, step: &Step, on_layer: &mut dyn FnMut(u16)) -> Result<Vec<f32>, EngineError> {
-        let step = StepInput::from(step.clone());
+    /// As [`Engine::execute`].
+    pub fn logits(&mut self, step: &StepInput, on_layer: &mut dyn FnMut(u16)) -> Result<Vec<f32>, EngineError> {
         let rows: Vec<Row> = step.rows.iter().map(|row| Row::new(row, true)).collect();
-        self.logits_of(&rows, on_layer)
+        self.logits_in(&rows, StepState { prefetches: step.prefetches.clone(), backup: None }, on_layer)
     }
 
     /// As [`Self::logits`], for rows whose logits the host needs.
     pub(crate) fn logits_of(&mut self, rows: &[Row], on_layer: &mut dyn FnMut(u16)) -> Result<Vec<f32>, EngineError> {
+        self.logits_in(rows, StepState { prefetches: Vec::new(), backup: None }, on_layer)
+    }
+
+    fn logits_in(&mut self, rows: &[Row], mut state: StepState, on_layer: &mut dyn FnMut(u16)) -> Result<Vec<f32>, EngineError> {
         check::step(rows, &self.layout, self.limits)?;
-        let mut state = StepState { prefetches: self.prefetches.clone(), backup: None };
         let on_layer = &mut |layer| {
             on_layer(layer);
             ControlFlow::Continue(())
@@ -306,7 +315,6 @@ impl ModelEngine {
         // A step is undone from the host's copy of its states.
         step.rows.iter_mut().for_each(|row| row.defers_state &= !step.repeatable);
         let output = StepOutput::for_step(&step);
-        step.prefetches.extend_from_slice(&self.prefetches);
         let state = StepState { prefetches: step.prefetches, backup: step.repeatable.then(StateBackup::default) };
         OpenStep { rows: step.rows, output, state, edits: StepEdits::default() }
     }
@@ -351,6 +359,14 @@ impl ModelEngine {
         }
     }
 
+    fn pipeline_depth(&self) -> usize {
+        self.decoder.ranks().map_or(1, |ranks| ranks.pipeline.into())
+    }
+
+    fn group(&self) -> Option<Arc<dyn RankGroup>> {
+        if let Passes::Ranks(leader) = &self.decoder { leader.group() } else { None }
+    }
+
     /// Why it captures no more CUDA graphs.
     pub(crate) fn graph_fault(&self) -> Option<String> {
         let across_ranks = if let Passes::Ranks(leader) = &self.decoder { leader.graph_fault.clone() } else { None };
@@ -388,6 +404,38 @@ impl ModelEngine {
 }
 
 impl Engine for ModelEngine {
+    fn info(&self) -> EngineInfo {
+        let text = self.sampler.vocabulary.text.as_ref();
+        let ranks = self.decoder.ranks();
+        // The other ranks may be one layer further than the one that waits in `on_layer`.
+        let layers_ahead = if ranks.is_some() { 2 } else { 1 };
+
+        EngineInfo {
+            pipeline_depth: self.pipeline_depth(),
+            schedules_async: self.schedules_async,
+            // A recurrent state cannot take a token twice.
+            takes_late_masks: !self.is_recurrent && self.launches_steps(),
+            speculation: self.speculation,
+            memory_limits: self.memory_limits.clone(),
+            reads_by_layer: self.decoder.reads_by_layer(),
+            layer_pages_max: self.pages.layer_pages_max() as u16 * layers_ahead,
+            windows: self.windows.clone(),
+            has_mixed_pages: !self.pages.is_plain(),
+            head_kv: self.head.as_deref().map(Head::kv),
+            weight_format: self.weight_format.clone(),
+            masker: Some(grammar::masker(self.sampler.vocabulary.clone())),
+            adapters: self.adapters.clone(),
+            image_encoder: self.image_encoder.clone(),
+            group: self.group(),
+            ranks,
+            warnings: self.warnings.clone(),
+            tokenizer_content: text.and_then(|text| text.content_digest()),
+            template_digest: text.map(|text| text.template_digest()),
+            config_digest: Some(self.config_digest),
+            sampling_defaults: self.sampling_defaults.clone(),
+        }
+    }
+
     fn execute(&mut self, step: StepInput, on_layer: &mut OnLayer) -> Result<StepOutput, EngineError> {
         let mut step = self.open_step(step);
         let computed = self.score(&mut step).and_then(|()| self.pool(&mut step)).and_then(|()| {
@@ -395,23 +443,6 @@ impl Engine for ModelEngine {
             self.forward(&main_pass(&step.rows, &step.edits), &mut step.state, on_layer)
         });
         self.close_step(step, computed).inspect(|_| self.report_head(on_layer))
-    }
-
-    fn pipeline_depth(&self) -> usize {
-        self.ranks().map_or(1, |ranks| ranks.pipeline.into())
-    }
-
-    fn schedules_async(&self) -> bool {
-        self.schedules_async
-    }
-
-    fn takes_options_ahead(&self) -> bool {
-        true
-    }
-
-    /// A recurrent state cannot take a token twice.
-    fn takes_late_masks(&self) -> bool {
-        !self.is_recurrent && self.launches_steps()
     }
 
     fn give_masks(&mut self, masks: &LateMasks) -> Result<(), EngineError> {
@@ -451,41 +482,8 @@ impl Engine for ModelEngine {
         self.close_step(step, computed).inspect(|_| self.report_head(on_layer))
     }
 
-    fn step(&mut self, step: &Step, on_layer: &mut dyn FnMut(u16)) -> Result<Vec<Sampled>, EngineError> {
-        Ok(step_by_execute(self, step, &[], on_layer)?.0)
-    }
-
-    fn step_with(
-        &mut self,
-        step: &Step,
-        options: &[RowOptions],
-        on_layer: &mut dyn FnMut(u16),
-    ) -> Result<(Vec<Sampled>, Vec<RowResult>), EngineError> {
-        step_by_execute(self, step, options, on_layer)
-    }
-
-    fn speculation(&self) -> Speculation {
-        self.speculation
-    }
-
-    fn adapters(&self) -> Option<AdapterCache> {
-        self.adapters.clone()
-    }
-
-    fn masker(&self) -> Option<Masker> {
-        Some(grammar::masker(self.sampler.vocabulary.clone()))
-    }
-
-    fn image_encoder(&self) -> Option<ImageEncoder> {
-        self.image_encoder.clone()
-    }
-
-    fn prefetch(&mut self, prefetches: Vec<Prefetch>) {
-        self.prefetches = prefetches;
-    }
-
     fn device_report(&mut self) -> Option<DeviceReport> {
-        self.decoder.device_report(&std::mem::take(&mut self.prefetches))
+        self.decoder.device_report(&[])
     }
 
     fn is_lost(&self) -> bool {
@@ -497,35 +495,6 @@ impl Engine for ModelEngine {
         if let Some(leader) = self.decoder.leader() {
             leader.begin_serving(handler);
         }
-    }
-
-    fn windows(&self) -> Option<Windows> {
-        self.windows.clone()
-    }
-
-    fn reads_by_layer(&self) -> bool {
-        self.decoder.reads_by_layer()
-    }
-
-    fn layer_pages_max(&self) -> u16 {
-        // The other ranks may be one layer further than the one that waits in `on_layer`.
-        self.pages.layer_pages_max() as u16 * if self.ranks().is_some() { 2 } else { 1 }
-    }
-
-    fn has_mixed_pages(&self) -> bool {
-        !self.pages.is_plain()
-    }
-
-    fn head_kv(&self) -> Option<HeadKv> {
-        self.head.as_deref().map(Head::kv)
-    }
-
-    fn ranks(&self) -> Option<Ranks> {
-        self.decoder.ranks()
-    }
-
-    fn group(&self) -> Option<Arc<dyn RankGroup>> {
-        if let Passes::Ranks(leader) = &self.decoder { leader.group() } else { None }
     }
 
     fn join_round(&mut self) -> Result<(), EngineError> {
@@ -542,34 +511,6 @@ impl Engine for ModelEngine {
                 .map(|fault| (FastPath::Graphs.to_string(), fault)),
         );
         Some(gpu)
-    }
-
-    fn warnings(&self) -> Vec<(String, String)> {
-        self.warnings.clone()
-    }
-
-    fn memory_limits(&self) -> MemoryLimits {
-        self.memory_limits.clone()
-    }
-
-    fn weight_format(&self) -> Option<String> {
-        self.weight_format.clone()
-    }
-
-    fn tokenizer_content(&self) -> Option<[u8; 32]> {
-        self.sampler.vocabulary.text.as_ref()?.content_digest()
-    }
-
-    fn template_digest(&self) -> Option<[u8; 32]> {
-        Some(self.sampler.vocabulary.text.as_ref()?.template_digest())
-    }
-
-    fn sampling_defaults(&self) -> String {
-        self.sampling_defaults.clone()
-    }
-
-    fn config_digest(&self) -> Option<[u8; 32]> {
-        Some(self.config_digest)
     }
 }
 

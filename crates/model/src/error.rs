@@ -1,8 +1,10 @@
 //! What can go wrong in the computing of a model.
 
 use millrace_checkpoint::CheckpointError;
+use millrace_kernels::SlabError;
 use millrace_kernels::cuda::GpuError;
-use millrace_kernels::{AttentionError, MatrixError, SlabError};
+use millrace_simd::attention::AttentionError;
+use millrace_simd::matrix::MatrixError;
 use millrace_types::engine::EngineError;
 
 use crate::device::DeviceError;

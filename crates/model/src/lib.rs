@@ -1,9 +1,8 @@
 //! `millrace-model` computes: it turns a step of rows into KV cells and sampled tokens. The only crate that reaches LibTorch.
 //!
-//! Which rows make a step and which slots they own is decided by `millrace-core`; how a model file is read by `millrace-checkpoint`.
-//! Two engines stand behind `core::engine::Engine`: [`ModelEngine`], with one forward pass over a CPU and a CUDA backend, and
+//! Which rows make a step and which slots they own is decided by `millrace-scheduler`; how a model file is read by `millrace-checkpoint`.
+//! Two engines stand behind [`millrace_types::engine::Engine`]: [`ModelEngine`], with one forward pass over a CPU and a CUDA backend, and
 //! [`checksum::ChecksumEngine`] for tests.
-#![cfg_attr(test, allow(deprecated))]
 
 // Unlike the standard ones, these macros do not panic on a closed pipe.
 #[allow(unused_imports)]
@@ -15,8 +14,6 @@ mod backend;
 pub mod bench;
 mod check;
 pub mod checksum;
-#[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
-mod compat;
 pub mod compute;
 mod cpu;
 mod cuda;
@@ -34,7 +31,6 @@ pub mod open;
 pub mod ranks;
 mod sampling;
 mod sparse;
-#[doc(hidden)]
 pub mod startup;
 mod tensors;
 #[cfg(test)]
@@ -43,10 +39,9 @@ mod tiny;
 mod vision;
 mod warm_up;
 
-pub use compute::{Compute, Switch};
+pub use compute::Compute;
 pub use device::DeviceChoice;
 pub use engine::{ModelEngine, Settings};
 pub use error::ModelError;
 pub use memory::pool_size;
-pub use millrace_types::layout::{Dtype, KvDtype};
 pub use sampling::sampler;

@@ -44,7 +44,12 @@ impl LoraArgs {
 
     /// For each of these ranks, memory for as many of the declared adapters as the cache holds, the largest first.
     /// [`Self::declared`] has checked them.
-    pub(crate) fn reserved_bytes(&self, checkpoint: &Checkpoint, ranks: &[ModelSpec], dtype: crate::Dtype) -> Vec<u64> {
+    pub(crate) fn reserved_bytes(
+        &self,
+        checkpoint: &Checkpoint,
+        ranks: &[ModelSpec],
+        dtype: millrace_types::layout::Dtype,
+    ) -> Vec<u64> {
         let all: Vec<_> = self.0.lora_modules.iter().filter_map(|module| open(&module.path, LORA_RANK_MAX).ok()).collect();
         let of_rank = |spec: &ModelSpec| {
             let (base, element_bytes) = (checkpoint.lora_base(spec), crate::tensors::kind(dtype).elt_size_in_bytes());

@@ -16,7 +16,7 @@ use millrace_checkpoint::{Checkpoint, CheckpointError, ModelSpec, WeightFiles};
 use millrace_kernels::KvSlab;
 use millrace_options::{SpeculativeConfig, SpeculativeMethod, Weights};
 use millrace_types::engine::Engine;
-use millrace_types::layout::{KvCacheDtype, KvLayout};
+use millrace_types::layout::{KvDtype, KvLayout};
 use millrace_types::message::ModelIdentity;
 use tch::Device;
 
@@ -28,13 +28,16 @@ use crate::checksum::{ChecksumConfig, ChecksumEngine};
 use crate::device::probe::{Probe, ProbeStep, Probed, RankCheck, is_lost};
 use crate::engine::{BackendChoice, Source};
 use crate::fast_paths::FastPaths;
-use crate::pool_size::{DeviceSize, PoolError, PoolSize, Pools, StepLimits};
+use crate::pool_size::{DeviceSize, PoolError, Pools};
 use crate::ranks::{Gathered, Topology, child_rank};
 use crate::sampling::draft::DraftModel;
 use crate::startup::{self, Phase};
 use crate::vision::VisionEncoder;
 use crate::warm_up::WarmUp;
-use crate::{Compute, DeviceChoice, Dtype, ModelEngine, ModelError, Settings};
+use crate::{Compute, DeviceChoice, ModelEngine, ModelError, Settings};
+use millrace_checkpoint::spec::GpuStep;
+use millrace_options::PoolSize;
+use millrace_types::layout::Dtype;
 
 /// Which engine computes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,7 +65,7 @@ pub(crate) struct Placement {
     /// Whether the caller maps pages for the CUDA backend too.
     pub(crate) pages_device_pool: bool,
     /// `None`: [`ModelOptions::slots`] blocks, unchecked, and no warm-up.
-    pub(crate) sizing: Option<(PoolSize, DeviceSize, StepLimits)>,
+    pub(crate) sizing: Option<(PoolSize, DeviceSize, GpuStep)>,
 }
 
 /// All that the flags say about one process's engine.
@@ -71,8 +74,6 @@ pub(crate) struct Request<'a> {
     /// What is asked of the model before its weights are downloaded, and the changes to its config.
     pub(crate) requirements: Requirements,
     pub(crate) compute: Compute,
-    /// `compute` has it too, but does not tell FP8 from int8.
-    pub(crate) kv_dtype: KvCacheDtype,
     pub(crate) placement: Placement,
     pub(crate) engine: EngineKind,
     pub(crate) wanted: Wanted,
@@ -134,7 +135,7 @@ impl Request<'_> {
     /// # Errors
     /// The file is unsound or unsupported, memory is over its limits, the device cannot be used, or a rank fails.
     pub(crate) fn open(mut self) -> Result<Opened, PoolError> {
-        if self.kv_dtype == KvCacheDtype::Fp8 && matches!(self.engine, EngineKind::Model { .. }) && !self.has_device_pool() {
+        if self.kv_dtype() == KvDtype::Fp8 && matches!(self.engine, EngineKind::Model { .. }) && !self.has_device_pool() {
             return Err(PoolError::Fp8OnCpu);
         }
         if child_rank().is_some() {
@@ -178,12 +179,12 @@ impl Request<'_> {
         };
         let name = self.model.name.map_or_else(|| checkpoint.default_name(), str::to_owned);
         startup::enter(Phase::Hash);
-        let identity = checkpoint.identity(&name, self.compute.cached_as(self.model.dtype), self.model.block_tokens);
+        let identity = checkpoint.identity(&name, self.kv_dtype(), self.model.block_tokens);
         startup::enter(Phase::Storage);
         Ok(Opened { engine, slab, identity, positions: checkpoint.spec().max_positions })
     }
 
-    /// See [`Engine::weight_format`]. A `--weights` that changes no weight is left out.
+    /// See [`millrace_types::engine::EngineInfo::weight_format`]. A `--weights` that changes no weight is left out.
     fn weight_format(&self, checkpoint: &Checkpoint) -> String {
         let activations = match self.model.dtype {
             Dtype::Bf16 => "bf16",
@@ -221,15 +222,8 @@ impl Request<'_> {
 
     /// Opens the served model from `path`.
     pub(crate) fn checkpoint(&self, path: &Path) -> Result<Checkpoint, ModelError> {
-        let checkpoint = self.any_checkpoint(path, &self.requirements)?;
+        let checkpoint = checkpoint_meeting(path, &self.requirements)?;
         self.requirements.check_bundled_adapter(&checkpoint)?;
-        Ok(checkpoint)
-    }
-
-    /// Opens a model whose KV is of the type that the flags name.
-    fn any_checkpoint(&self, path: &Path, requirements: &Requirements) -> Result<Checkpoint, ModelError> {
-        let mut checkpoint = checkpoint_meeting(path, requirements)?;
-        checkpoint.cache_as(self.kv_dtype);
         Ok(checkpoint)
     }
 
@@ -266,11 +260,15 @@ impl Request<'_> {
         let EngineKind::Model { speculative, .. } = &self.engine else { return Ok(None) };
         let has_draft_model = speculative.method == SpeculativeMethod::DraftModel && speculative.tokens_max > 0;
         let path = speculative.model.as_deref().filter(|_| has_draft_model);
-        path.map(|path| self.any_checkpoint(path, &Requirements::default())).transpose()
+        path.map(checkpoint).transpose()
+    }
+
+    pub(crate) fn kv_dtype(&self) -> KvDtype {
+        self.compute.cached_as(self.model.dtype)
     }
 
     pub(crate) fn layout(&self, checkpoint: &Checkpoint) -> KvLayout {
-        checkpoint.kv_layout(self.compute.cached_as(self.model.dtype), self.model.block_tokens)
+        checkpoint.kv_layout(self.kv_dtype(), self.model.block_tokens)
     }
 
     pub(crate) fn settings(&self, device: Device, slots: usize) -> Settings {

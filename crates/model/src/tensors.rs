@@ -1,12 +1,14 @@
 //! The crossing between slices and tensors, sizes checked: LibTorch itself would read past the end of a short slice.
 
 use half::bf16;
-use millrace_checkpoint::{TensorType, TensorView};
-use millrace_kernels::convert;
+use millrace_checkpoint::TensorView;
+use millrace_ggml::GgmlType;
 use millrace_kernels::cuda::OnDevice;
+use millrace_simd::convert;
 use tch::{Device, Kind, Tensor};
 
-use crate::{Dtype, ModelError};
+use crate::ModelError;
+use millrace_types::layout::Dtype;
 
 /// Bytes of a file's floats that are copied to a tensor at a time.
 const PIECE_BYTES: usize = 4 << 20;
@@ -58,9 +60,9 @@ pub(crate) fn from_file(views: &[TensorView<'_>], dtype: Dtype, device: Device) 
 /// Floats in the type that the file has them in; quantised blocks as f32.
 fn pieces<'a>(view: &'a TensorView<'_>) -> Box<dyn Iterator<Item = Result<Tensor, ModelError>> + 'a> {
     let kind = match view.dtype {
-        TensorType::F32 => Kind::Float,
-        TensorType::F16 => Kind::Half,
-        TensorType::BF16 => Kind::BFloat16,
+        GgmlType::F32 => Kind::Float,
+        GgmlType::F16 => Kind::Half,
+        GgmlType::BF16 => Kind::BFloat16,
         _ => return Box::new(view.pieces().map(|piece| Ok(Tensor::f_from_slice(&piece)?))),
     };
     let piece = move |bytes: &[u8]| from_bytes(bytes, &[(bytes.len() / kind.elt_size_in_bytes()) as i64], kind, Device::Cpu);

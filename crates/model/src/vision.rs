@@ -15,16 +15,17 @@ use std::sync::Arc;
 
 use millrace_checkpoint::Checkpoint;
 use millrace_checkpoint::vision::{ImageError, ImageHeader, Vision};
-use millrace_kernels::Isa;
-use millrace_memory::{Budget, Limit, Shortage};
+use millrace_host::{Budget, Limit, Shortage};
+use millrace_simd::isa::Isa;
 use millrace_types::engine::{ImageEmbeddings, ImageEncoder, ImageJob};
-use millrace_types::message::{FailKind, IMAGE_MEMORY_PREFIX};
+use millrace_types::message::FailKind;
 use parking_lot::Mutex;
 use tch::Device;
 
 use self::libtorch::Loader;
 use self::tower::Tower;
-use crate::{Dtype, ModelError, Settings, tensors};
+use crate::{ModelError, Settings, tensors};
+use millrace_types::layout::Dtype;
 
 type Result<T, E = ModelError> = std::result::Result<T, E>;
 type Failure = (FailKind, String);
@@ -174,17 +175,20 @@ fn read_header(file: &[u8], memory: &Budget) -> Result<ImageHeader, Failure> {
 
 /// A job waits for other jobs, so a shortage means that this node is too small.
 fn no_memory(size: &str, shortage: Shortage) -> Failure {
-    (FailKind::TooLarge, format!("{IMAGE_MEMORY_PREFIX}{size}: {shortage}"))
+    (FailKind::ImageMemory, format!("the node cannot encode an image{size}: {shortage}"))
 }
 
 fn too_many_pixels(pixels: u64, pixels_max: u64) -> Failure {
     let cure = "lower max_pixels in mm_processor_kwargs, or raise the nodes' --max-image-pixels";
-    (FailKind::TooLarge, format!("{IMAGE_MEMORY_PREFIX} of {pixels} pixels, because it takes at most {pixels_max}; {cure}"))
+    (
+        FailKind::ImageMemory,
+        format!("the node cannot encode an image of {pixels} pixels, because it takes at most {pixels_max}; {cure}"),
+    )
 }
 
 fn unusable(error: ImageError) -> Failure {
     match error {
-        ImageError::Memory => (FailKind::TooLarge, format!("{IMAGE_MEMORY_PREFIX}: it {error}")),
+        ImageError::Memory => (FailKind::ImageMemory, format!("the node cannot encode an image: it {error}")),
         _ => (FailKind::BadTicket, format!("an image {error}")),
     }
 }

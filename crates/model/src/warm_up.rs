@@ -13,15 +13,16 @@ use crate::bench::greedy_row as row;
 use crate::cuda::padded_rows;
 use crate::device::probe::{is_lost, step_failure};
 use crate::fast_paths::FastPaths;
-use crate::pool_size::{PoolError, StepLimits};
+use crate::pool_size::PoolError;
 use crate::startup::{self, Phase};
+use millrace_checkpoint::spec::GpuStep;
 
 /// What an engine is warmed up for.
 #[derive(Clone, Copy)]
 pub(crate) struct WarmUp {
     pub(crate) device: Device,
     pub(crate) paths: FastPaths,
-    pub(crate) limits: StepLimits,
+    pub(crate) limits: GpuStep,
     /// Of the device's pool.
     pub(crate) blocks: usize,
     /// The model's context.
@@ -32,7 +33,7 @@ pub(crate) struct WarmUp {
 
 /// The largest steps on a device pool of `blocks` blocks.
 pub(crate) struct WorstSteps {
-    pub(crate) limits: StepLimits,
+    pub(crate) limits: GpuStep,
     pub(crate) layout: KvLayout,
     pub(crate) blocks: usize,
 }
@@ -87,7 +88,7 @@ fn longest_blocks(engine: &mut ModelEngine) -> Option<usize> {
     if let Some(offload) = report.offload {
         return Some(offload.longest_blocks());
     }
-    let kept = engine.windows()?.kept_blocks_max();
+    let kept = engine.windows.as_ref()?.kept_blocks_max();
     report.memories.iter().map(|memory| memory.longest_blocks(kept)).min()
 }
 
@@ -109,7 +110,7 @@ impl WarmUp {
         let cells = (0..blocks).flat_map(|slot| (0..slab.layers()).map(move |page| (slot, page)));
         let borrowed: Vec<_> = cells.filter(|&(slot, page)| !slab.is_mapped(slot, page)).collect();
         borrowed.iter().for_each(|&(slot, page)| slab.set_mapped(slot, page, true));
-        let speculation = engine.speculation();
+        let speculation = engine.speculation;
         let mut run = |rows: Vec<StepRow>| {
             startup::advance();
             engine.execute(StepInput::new(rows), &mut |_| ControlFlow::Continue(())).map(drop)

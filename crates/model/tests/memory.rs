@@ -4,7 +4,9 @@
 mod support;
 
 use millrace_checkpoint::Checkpoint;
-use millrace_model::{Compute, Dtype, ModelEngine, Switch};
+use millrace_model::{Compute, ModelEngine};
+use millrace_options::Switch;
+use millrace_types::layout::Dtype;
 use serde_json::{Value, json};
 use support::{published, settings};
 

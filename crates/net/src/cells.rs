@@ -2,7 +2,7 @@
 //!
 //! The sender hands over reference-counted buffers: no copy until packets are made. The receiver gives out each cell as the
 //! pieces it came in, to be copied once, straight to its place. Digests travel in the header and are compared by the caller, who
-//! knows the block's name; places, generations and credit are `millrace-core`'s.
+//! knows the block's name; places, generations and credit are `millrace-scheduler`'s.
 //!
 //! Between nodes of one host the cells are in a ring of shared memory instead. The stream then has their place before its header, and
 //! never ends: the receiver stops it when it has copied them, which frees the place.
@@ -10,8 +10,8 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
+use crate::ring;
 use bytes::Bytes;
-use millrace_memory::ring;
 use millrace_types::message::{CellsHeader, STREAM_CELLS_MAX};
 use quinn::{RecvStream, SendStream, VarInt};
 
@@ -104,7 +104,6 @@ impl Lane {
     ///
     /// # Errors
     /// [`CellsError`]; the stream is reset.
-    #[doc(hidden)]
     pub async fn send_cells(&self, header: &CellsHeader, payload: Vec<Bytes>, priority: i32) -> Result<(), CellsError> {
         check(header)?;
         let reserved = match self.rings.outgoing.get() {
@@ -201,7 +200,6 @@ impl CellsReader {
     ///
     /// # Errors
     /// The same, and [`CellsError::Count`] for a place in the ring that does not fit the header.
-    #[doc(hidden)]
     pub async fn accept(Arriving { mut stream, ring, .. }: Arriving, cell_bytes: usize) -> Result<Self, CellsError> {
         let Some(ring) = ring else { return Self::open(stream, cell_bytes).await };
         let magic = read_array(&mut stream).await?;

@@ -2,12 +2,6 @@
 //!
 //! Host names are resolved for every attempt, so a peer that moves, or whose name does not resolve yet, is found later.
 
-#[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
-mod compat;
-
-#[allow(deprecated)]
-pub use compat::keep_connected;
-
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -18,10 +12,10 @@ use parking_lot::Mutex;
 use rand::Rng;
 use tokio::sync::{mpsc, watch};
 
-use crate::address::HostPort;
 use crate::endpoint::{ConnectError, Connection, Endpoint, Target};
 use crate::link::{ClosedKind, Link, LinkError, LinkReceiver};
 use crate::shutdown::Shutdown;
+use millrace_types::address::HostPort;
 
 /// The first wait between two attempts; each further one is twice as long.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
@@ -32,7 +26,6 @@ const GOOD_LIFE: Duration = Duration::from_secs(2);
 
 /// Why a [`Dialer`] reached nobody.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum DialError {
     /// The host name has no usable address.
     #[error("cannot resolve {0}: {1}")]
@@ -65,7 +58,6 @@ impl Drop for Claim {
 
 /// A [`Target`] whose address may be a host name.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Dialer {
     /// Where the peer listens.
     pub address: HostPort,
@@ -158,7 +150,9 @@ impl Dialer {
         let (mut errors, mut tried) = (Vec::new(), BTreeSet::new());
         let fallback = self.fallback.as_ref().filter(|fallback| **fallback != self.address);
         for address in std::iter::once(&self.address).chain(fallback) {
-            let resolved = address.resolve(local).await.map_err(|error| errors.push(DialError::Resolve(address.clone(), error)));
+            let resolved = crate::address::resolve(address, local)
+                .await
+                .map_err(|error| errors.push(DialError::Resolve(address.clone(), error)));
             for addr in resolved.unwrap_or_default() {
                 let Some(claim) = self.claims.claim(addr).filter(|_| tried.insert(addr)) else { continue };
                 match attempt(Target { addr, role: self.role, name: self.name.clone() }).await {

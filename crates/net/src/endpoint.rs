@@ -10,14 +10,13 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use millrace_types::message::Role;
-use millrace_types::version::Version;
 use parking_lot::{Mutex, RwLock};
 use quinn::VarInt;
 use rustls::pki_types::CertificateDer;
 
 use crate::lane::{LanePort, Sizers, fragmenting};
-use crate::negotiate;
 use crate::pki::{Identity, Leaf, PeerIdentity, PkiError, TLS_NAME};
+use crate::protocol;
 use crate::revoked::Revoked;
 use crate::socket::{self, CappedSocket};
 use crate::transport::{Both, DATAGRAM_MAX, Traffic};
@@ -82,6 +81,11 @@ pub enum BindError {
     /// The certificates do not serve.
     #[error(transparent)]
     Pki(#[from] PkiError),
+    /// The environment variable of this name asks for an earlier protocol.
+    #[error(
+        "{0} is set, but this release speaks only one protocol; unset it. The way back is a backup (see `millctl docs upgrades`)"
+    )]
+    ProtocolCap(&'static str),
 }
 
 impl BindError {
@@ -111,6 +115,14 @@ pub enum ConnectError {
         /// Where to or from.
         addr: SocketAddr,
         /// What QUIC said, or in what the peer's certificate differs.
+        reason: String,
+    },
+    /// The peer is of a release with another protocol.
+    #[error("{peer}: {reason}")]
+    OtherProtocol {
+        /// Who, by its certificate.
+        peer: Arc<PeerIdentity>,
+        /// Both protocols, and what to do.
         reason: String,
     },
     /// The peer's certificate does not say who it is, or is shown by too many connections.
@@ -147,6 +159,8 @@ pub enum CloseCode {
     BadFrame = 3,
     /// The peer does not read.
     SlowReader = 4,
+    /// The peer speaks an earlier protocol. Every later protocol keeps this number.
+    OtherProtocol = 5,
 }
 
 /// A connection to a proven peer.
@@ -158,7 +172,6 @@ pub struct Connection {
     pub peer: Arc<PeerIdentity>,
     /// Where the KV beside it goes; `None` for those who have none.
     pub(crate) lane_port: Option<Arc<LanePort>>,
-    pub(crate) version: Version,
     pub(crate) revoked: Revoked,
 }
 
@@ -290,6 +303,7 @@ impl Endpoint {
     /// # Errors
     /// [`BindError`], naming the address.
     pub fn bind(addr: SocketAddr, identity: Identity, config: EndpointConfig) -> Result<Self, BindError> {
+        protocol::check_environment()?;
         let port = Arc::new(Port::bind(addr, &identity, &config, Traffic::Control)?);
         let lane_port = match identity.me.role {
             Role::Prefill | Role::Decode => {
@@ -306,7 +320,6 @@ impl Endpoint {
     ///
     /// # Errors
     /// No socket can be bound in `dir`.
-    #[doc(hidden)]
     pub fn share_memory(&self, dir: Option<std::path::PathBuf>) -> io::Result<()> {
         self.lane_port.as_ref().map_or(Ok(()), |port| port.share_memory(dir))
     }
@@ -332,14 +345,12 @@ impl Endpoint {
     }
 
     /// The certificate that new connections are shown.
-    #[doc(hidden)]
     #[must_use]
     pub fn leaf(&self) -> Option<Leaf> {
         self.leaf.lock().clone()
     }
 
     /// When that certificate expires, in seconds since 1970.
-    #[doc(hidden)]
     #[must_use]
     pub fn certificate_expiry_s(&self) -> Option<u64> {
         Some(self.leaf()?.valid_until.duration_since(std::time::UNIX_EPOCH).ok()?.as_secs())
@@ -373,6 +384,7 @@ impl Endpoint {
         let addr = target.addr;
         let connecting = self.port.dial(addr).map_err(|e| ConnectError::Handshake { addr, reason: e.to_string() })?;
         let connection = self.prove(addr, connecting).await?;
+        protocol::check_peer(&connection, true).await?;
         let name = target.name.as_deref().map(crate::pki::certified_name);
         let name = name.filter(|_| !connection.peer.is_shared()).unwrap_or(&connection.peer.name);
         expect(&connection, "role", connection.peer.role.as_str(), target.role.as_str())?;
@@ -405,9 +417,7 @@ impl Endpoint {
             Ok(Err(e)) => return Err(ConnectError::Handshake { addr, reason: explain(&e) }),
         };
         let peer = Arc::new(who(&quic).map_err(|source| ConnectError::Certificate { addr, source })?);
-        let unversioned = || ConnectError::Handshake { addr, reason: "no protocol version was negotiated".into() };
-        let version = negotiate::chosen(&quic).ok_or_else(unversioned)?;
-        let connection = Connection { quic, peer, lane_port: self.lane_port.clone(), version, revoked: self.revoked.clone() };
+        let connection = Connection { quic, peer, lane_port: self.lane_port.clone(), revoked: self.revoked.clone() };
         expect(&connection, "cluster", &connection.peer.cluster, &self.me.cluster)?;
         Ok(connection)
     }
@@ -460,12 +470,13 @@ impl Accepting {
     /// Does the handshake.
     ///
     /// # Errors
-    /// [`ConnectError`]: no certificate of our authority, another cluster, no answer in time, or too many connections of this peer.
+    /// [`ConnectError`]: no certificate of our authority, another cluster or protocol, no answer in time, or too many connections of this peer.
     pub async fn finish(self) -> Result<Connection, ConnectError> {
         let (addr, endpoint) = (self.incoming.remote_address(), self.endpoint);
         let failed = |e| ConnectError::Handshake { addr, reason: explain(&e) };
         let connecting = endpoint.port.answer(self.incoming).map_err(failed)?;
         let connection = endpoint.prove(addr, connecting).await?;
+        protocol::check_peer(&connection, false).await.inspect_err(protocol::warn_of_caller)?;
         endpoint.seat(&connection)?;
         Ok(connection)
     }
@@ -492,8 +503,7 @@ pub(crate) fn explain(error: &quinn::ConnectionError) -> String {
             format!("our certificate is signed by another authority than the peer's ca.pem or ca.crt ({error})")
         }
         quinn::ConnectionError::ConnectionClosed(e) if u64::from(e.error_code) == 0x178 => {
-            let [min, max] = [Version::MIN, negotiate::version_max().unwrap_or(Version::MAX)].map(negotiate::alpn);
-            format!("the peer speaks another protocol than our {min} to {max}; upgrade one version at a time ({error})")
+            format!("{} ({error})", protocol::no_common_name())
         }
         other => other.to_string(),
     };

@@ -3,34 +3,23 @@
 //! ```text
 //! 0  magic u32   4  version u8   5  kind u8   6  zero u16   8  archive_len u32   12  tag u32   16  archive ...
 //! ```
-//! The tag names the kind of a message in frame version 3 (protocols 3 and 4), and is zero in version 2.
+//! The tag names the kind of a message, and is zero in the header of a KV stream.
 //! All little-endian; 16 bytes, so that an archive written behind it stays aligned. The decoder is pure, believes nothing
 //! (checked access only) and keeps at most what has arrived, up to a named bound. QUIC's encryption guards the bytes on the wire,
 //! so there is no checksum. What a message means, and who may send it, is not decided here.
 
-#[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
-mod compat;
-
-#[allow(deprecated)]
-pub use compat::{encode, encode_at};
-
 use bytes::{Buf, Bytes};
 use millrace_types::kinds::{Kinds, Tag};
 use millrace_types::message::{
-    AttemptFailed, CellsHeader, DELTA_OPS_MAX, FetchRequest, Frame, Message, ModelIdentity, REPLICAS_TOLD_MAX, SNAPSHOT_PAGE_MAX,
-    TEXT_MAX, TOKENS_MAX, Ticket,
+    AttemptFailed, CellsHeader, DELTA_OPS_MAX, Frame, ModelIdentity, REPLICAS_TOLD_MAX, SNAPSHOT_PAGE_MAX, TEXT_MAX, TOKENS_MAX,
+    Ticket,
 };
-use millrace_types::version::Version;
 use quinn::RecvStream;
 use rkyv::rancor;
 use rkyv::util::AlignedVec;
 
 /// `MLRC`, first on every frame.
 pub const MAGIC: u32 = u32::from_le_bytes(*b"MLRC");
-/// Frames without a tag: KV stream headers, and messages at protocol version 2.
-pub const VERSION: u8 = 2;
-/// Frames with a [`Tag`] and an archive of that kind: messages from protocol version 3.
-const TAGGED_VERSION: u8 = 3;
 /// Bytes before the archive.
 pub const PREAMBLE_BYTES: usize = 16;
 /// Archive bytes of one message.
@@ -45,13 +34,21 @@ const BUFFER_KEEP: usize = 1 << 20;
 /// What a frame holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FrameKind {
-    /// A [`Message`], on a link's control stream.
+    /// A [`Frame`], on a link's control stream.
     Message = 1,
     /// A [`CellsHeader`]; raw cells follow it to the end of the stream.
     Cells = 2,
 }
 
 impl FrameKind {
+    /// The preamble's version: 3 has a [`Tag`], and 2 has none.
+    const fn version(self) -> u8 {
+        match self {
+            Self::Message => 3,
+            Self::Cells => 2,
+        }
+    }
+
     const fn archive_max(self) -> usize {
         match self {
             Self::Message => FRAME_MAX,
@@ -87,38 +84,22 @@ pub enum FrameError {
     Read(#[from] quinn::ReadError),
 }
 
-/// Encodes a frame for a link that negotiated `version`, in the form that this version has for it.
+/// Encodes a frame for a link.
 ///
 /// # Errors
-/// `version` is older than [`Frame::min_version`], or the frame breaks the protocol's bounds.
-pub fn encode_frame(version: Version, frame: &Frame) -> Result<Bytes, FrameError> {
-    check_frame_bounds(frame)?;
-    match frame {
-        Frame::Message(message) if version < Version::V3 => encode_untagged(message),
-        _ if frame.allowed_at(version).is_ok() => encode_kind(version, frame),
-        _ if version < Version::V3
-            && let Some(message) = frame.clone().into_message() =>
-        {
-            encode_untagged(&message)
-        }
-        _ => encode_kind(version, &frame.clone().into_released()),
-    }
+/// [`FrameError::Bound`]: the peer would close the link.
+pub fn encode_frame(frame: &Frame) -> Result<Bytes, FrameError> {
+    check_bounds(frame)?;
+    encode_kind(frame)
 }
 
-fn encode_untagged(message: &Message) -> Result<Bytes, FrameError> {
-    let frame = rkyv::api::high::to_bytes_in::<_, rancor::Error>(message, blank()).map_err(archive)?;
-    sealed(frame, FrameKind::Message)
-}
-
-/// Encodes a tagged frame for a link that negotiated `version`, which is 3 or later.
+/// Encodes a kind of any table, without checking the bounds of its fields.
 ///
 /// # Errors
-/// The kind is newer than `version`, or the frame is too large.
-pub fn encode_kind(version: Version, message: &impl Kinds) -> Result<Bytes, FrameError> {
-    message.allowed_at(version).map_err(archive)?;
+/// The frame is too large.
+pub fn encode_kind(message: &impl Kinds) -> Result<Bytes, FrameError> {
     let mut frame = blank();
     let tag = message.write(&mut frame);
-    frame[4] = TAGGED_VERSION;
     frame[12..16].copy_from_slice(&tag.to_bytes());
     sealed(frame, FrameKind::Message)
 }
@@ -135,7 +116,6 @@ pub fn encode_cells_header(header: &CellsHeader) -> Result<Bytes, FrameError> {
 fn blank() -> AlignedVec<16> {
     let mut frame = AlignedVec::with_capacity(256);
     frame.resize(PREAMBLE_BYTES, 0);
-    frame[4] = VERSION;
     frame
 }
 
@@ -143,6 +123,7 @@ fn sealed(mut frame: AlignedVec<16>, kind: FrameKind) -> Result<Bytes, FrameErro
     let len = frame.len() - PREAMBLE_BYTES;
     bound("bytes of archive", len, kind.archive_max())?;
     frame[0..4].copy_from_slice(&MAGIC.to_le_bytes());
+    frame[4] = kind.version();
     frame[5] = kind as u8;
     frame[8..12].copy_from_slice(&(len as u32).to_le_bytes());
     Ok(Bytes::from_owner(frame))
@@ -160,14 +141,13 @@ fn parse_preamble(head: &[u8; PREAMBLE_BYTES], kind: FrameKind) -> Result<usize,
     if word(0) != MAGIC {
         return wrong(format!("bad magic {:#010x}", word(0)));
     }
-    let tagged = head[4] == TAGGED_VERSION && kind == FrameKind::Message;
-    if head[4] != VERSION && !tagged {
+    if head[4] != kind.version() {
         return wrong(format!("frame version {} is not supported", head[4]));
     }
     if head[5] != kind as u8 {
         return wrong(format!("frame kind {}, not {kind:?}", head[5]));
     }
-    if head[6..8] != [0; 2] || (word(12) != 0 && !tagged) {
+    if head[6..8] != [0; 2] || (word(12) != 0 && kind == FrameKind::Cells) {
         return wrong("reserved bytes are not zero".into());
     }
     bound("bytes of archive", len, kind.archive_max())?;
@@ -222,26 +202,14 @@ impl Assembler {
         self.archive.capacity()
     }
 
-    /// The complete frame in its current form ([`Frame::into_current`]); resets the assembler. Check [`Frame::refusal`] before
-    /// acting on it.
+    /// The complete frame; resets the assembler. Check [`Frame::refusal`] before acting on it.
     ///
     /// # Errors
     /// [`FrameError::Archive`] and [`FrameError::Bound`].
     pub fn decode(&mut self) -> Result<Frame, FrameError> {
-        self.decode_as_sent().map(Frame::into_current)
-    }
-
-    fn decode_as_sent(&mut self) -> Result<Frame, FrameError> {
-        let frame = match self.head[4] {
-            TAGGED_VERSION => self.take_kind(),
-            _ => rkyv::from_bytes::<Message, rancor::Error>(&self.archive).map(Frame::Message).map_err(archive),
-        };
-        self.reset();
-        let mut frame = frame?;
-        check_frame_bounds(&frame)?;
-        if let Frame::Message(message) = &mut frame {
-            cut_text(message);
-        }
+        let mut frame: Frame = self.take_kind()?;
+        check_bounds(&frame)?;
+        cut_text(&mut frame);
         Ok(frame)
     }
 
@@ -284,48 +252,35 @@ fn check_ticket(ticket: &Ticket) -> Result<(), FrameError> {
     bound("bytes of cache salt", ticket.cache_salt.len(), CACHE_SALT_MAX)
 }
 
-fn check_frame_bounds(frame: &Frame) -> Result<(), FrameError> {
-    match frame {
-        Frame::Message(message) => check_bounds(message),
-        Frame::Assignment(assignment) => check_ticket(&assignment.ticket),
-        Frame::OpenTransfer(open) => check_ticket(&open.assignment.ticket),
-        Frame::Assign(ticket, _) | Frame::Open(ticket, _) | Frame::OpenWindow(ticket, ..) => check_ticket(ticket),
-        Frame::FetchRequest(FetchRequest { fetch, .. })
-        | Frame::Fetch(fetch)
-        | Frame::FetchByLayer(fetch)
-        | Frame::FetchWindow(fetch, _) => bound("blocks", fetch.names.len(), TOKENS_MAX),
-        Frame::Offer(offer) | Frame::HistoryOffer(offer, _) => bound("blocks", offer.names.len(), TOKENS_MAX),
-        Frame::Tiers(load) => load.stores().try_for_each(|(_, store)| bound("bytes of an error", store.error.len(), 2 * TEXT_MAX)),
-        _ => Ok(()),
-    }
-}
-
 /// The bounds that the protocol gives to the lists and names of a message.
-fn check_bounds(message: &Message) -> Result<(), FrameError> {
+fn check_bounds(frame: &Frame) -> Result<(), FrameError> {
     // They come back in refusals, logs and what replicas remember of those whom they refused.
     let names = |name: &str, place: &str, model: Option<&ModelIdentity>| {
         bound("bytes of a name", name.len(), TEXT_MAX)?;
         bound("bytes of a cluster's name or an address", place.len(), TEXT_MAX)?;
         bound("bytes of a model's name", model.map_or(0, |model| model.name.len()), TEXT_MAX)
     };
-    match message {
-        Message::Hello(hello) => names(&hello.name, &hello.cluster, hello.model.as_ref()),
-        Message::Join(join) => names(&join.name, &join.address, Some(&join.model)),
-        Message::Assign(t) => check_ticket(t),
-        Message::Open(open) => check_ticket(&open.ticket),
-        Message::Delta(delta) => bound("operations", delta.ops.len(), DELTA_OPS_MAX),
-        Message::Snapshot(page) => bound("blocks", page.blocks.len(), SNAPSHOT_PAGE_MAX),
-        Message::Replicas(replicas) => bound("replicas", replicas.len(), REPLICAS_TOLD_MAX),
+    match frame {
+        Frame::Hello(hello) => names(&hello.name, &hello.cluster, hello.model.as_ref()),
+        Frame::Join(join) => names(&join.name, &join.address, Some(&join.model)),
+        Frame::Assignment(assignment) => check_ticket(&assignment.ticket),
+        Frame::OpenTransfer(open) => check_ticket(&open.assignment.ticket),
+        Frame::FetchRequest(request) => bound("blocks", request.fetch.names.len(), TOKENS_MAX),
+        Frame::HistoryOffer(offer, _) => bound("blocks", offer.names.len(), TOKENS_MAX),
+        Frame::Tiers(load) => load.stores().try_for_each(|(_, store)| bound("bytes of an error", store.error.len(), 2 * TEXT_MAX)),
+        Frame::Delta(delta) => bound("operations", delta.ops.len(), DELTA_OPS_MAX),
+        Frame::Snapshot(page) => bound("blocks", page.blocks.len(), SNAPSHOT_PAGE_MAX),
+        Frame::Replicas(replicas) => bound("replicas", replicas.len(), REPLICAS_TOLD_MAX),
         _ => Ok(()),
     }
 }
 
 /// Keeps what is for people short. It is cut and not refused, because an honest peer may have added words to another's.
-fn cut_text(message: &mut Message) {
-    let text = match message {
-        Message::Refuse(text) | Message::NoMember(text) | Message::NotNow(text) => text,
-        Message::JoinRefused { reason, .. } => reason,
-        Message::Declined { detail, .. } | Message::Abort { detail, .. } | Message::Failed(AttemptFailed { detail, .. }) => detail,
+fn cut_text(frame: &mut Frame) {
+    let text = match frame {
+        Frame::Refuse(text) | Frame::NoMember(text) | Frame::NotNow(text) => text,
+        Frame::JoinRefused { reason, .. } => reason,
+        Frame::Declined { detail, .. } | Frame::Abort { detail, .. } | Frame::Failed(AttemptFailed { detail, .. }) => detail,
         _ => return,
     };
     text.truncate(text.floor_char_boundary(TEXT_MAX));
@@ -345,12 +300,12 @@ impl FrameReader {
         Self { stream, assembler: Assembler::new(FrameKind::Message), rest: Bytes::new() }
     }
 
-    /// The next frame in the form in which it was sent; `None` at the end of the stream. Cancel-safe: what has arrived stays.
+    /// The next frame; `None` at the end of the stream. Cancel-safe: what has arrived stays.
     /// Nothing can be read after an error.
     pub(crate) async fn next_frame(&mut self) -> Result<Option<Frame>, FrameError> {
         loop {
             if self.assembler.feed(&mut self.rest)? {
-                return self.assembler.decode_as_sent().map(Some);
+                return self.assembler.decode().map(Some);
             }
             match self.stream.read_chunk(usize::MAX, true).await? {
                 Some(chunk) => self.rest = chunk.bytes,

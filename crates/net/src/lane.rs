@@ -1,7 +1,7 @@
 //! Lanes: QUIC connections that carry KV beside a link, on a UDP port of their own, so that no control frame waits behind KV: not in a
 //! window, not in a socket's buffer, not in a connection's task.
 //!
-//! Whoever accepted a link says on it where its lanes are taken ([`Message::Lanes`](millrace_types::message::Message::Lanes)). Whoever dialed
+//! Whoever accepted a link says on it where its lanes are taken ([`Frame::Lanes`](millrace_types::message::Frame::Lanes)). Whoever dialed
 //! it opens them, and proves on each that it belongs to the link, by a secret that only the two ends of the link's TLS session can derive.
 //! A link between nodes is up when its lanes are, and ends with the first of them that is lost: so there is one way to go on after a loss,
 //! a new link, and a closed port reads as a node that cannot be reached (`docs/design/kv-transfer.md`). What goes over a lane is [`crate::cells`]'s.
@@ -27,8 +27,8 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
-use millrace_memory::ring::Reader;
-use millrace_types::version::Version;
+use crate::ring::Reader;
+use millrace_types::limits::LANES_MAX;
 use parking_lot::Mutex;
 use quinn::{ConnectionError, RecvStream, VarInt};
 use tokio::runtime::Handle;
@@ -52,10 +52,6 @@ use crate::transport::{KV_SEND_WINDOW, Traffic, is_near};
 
 /// The largest [`EndpointConfig::datagram_max`] at which an endpoint neither sends fragments nor invites them.
 pub const UNFRAGMENTED_DATAGRAM_MAX: u16 = fragment::SHORT_PACKET_BYTES_MAX as u16 - 1;
-/// Lanes of one link; a further one is refused.
-pub const LANES_MAX: usize = 32;
-/// Those that a peer takes before protocol 5.
-const OLDER_LANES_MAX: usize = 8;
 /// Lanes of all links of an endpoint; a further one is refused. Of the second half each must first show that it hears at its address.
 pub const LANES_OF_ALL_MAX: usize = 4096;
 /// Time for a lane that a peer opens to prove whose it is.
@@ -187,11 +183,6 @@ impl LanePort {
     }
 }
 
-/// The lanes that a peer of this version takes for one link.
-pub(crate) fn lanes_max(version: Version) -> usize {
-    if version >= Version::V5 { LANES_MAX } else { OLDER_LANES_MAX }
-}
-
 /// Closes a connection that is no lane of ours; the reason, for the log too.
 fn refuse(quic: &quinn::Connection, reason: String) -> String {
     quic.close(VarInt::from_u32(CloseCode::Refused as u32), reason.as_bytes());
@@ -216,7 +207,6 @@ async fn take_lanes(port: Arc<Port>, lane_port: Weak<LanePort>) {
 
 /// One lane to send on.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Lane {
     /// The connection.
     pub quic: quinn::Connection,
@@ -254,7 +244,6 @@ impl Arriving {
     }
 
     /// As [`Self::read_by`], for [`crate::cells::CellsReader::accept`].
-    #[doc(hidden)]
     pub fn spawn<F>(self, read: impl FnOnce(Self) -> F) -> JoinHandle<F::Output>
     where
         F: Future<Output: Send> + Send + 'static,

@@ -3,9 +3,6 @@
 //! Decides when a link must end: first words that do not fit, a message that the peer's role may not send, bytes that are no frame,
 //! a peer that does not read, a [lane](crate::lane) that is lost. Each is told to the peer. What messages mean is the caller's.
 
-#[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
-mod compat;
-
 use std::fmt;
 use std::io::Write;
 use std::net::SocketAddr;
@@ -14,15 +11,15 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use millrace_types::message::{Frame, Hello, Message, Refusal, Role};
-use millrace_types::version::Version;
+use millrace_types::limits::LANES_MAX;
+use millrace_types::message::{Frame, Hello, Refusal, Role};
 use quinn::{ConnectionError, RecvStream, SendStream};
 use tokio::sync::mpsc::{self, error::TrySendError};
 use tokio::time::timeout;
 
 use crate::endpoint::{CloseCode, ConnectError, Connection, Endpoint, Target, explain};
 use crate::frame::{FrameError, FrameReader, encode_frame};
-use crate::lane::{Arriving, Lane, Lanes, lanes_max};
+use crate::lane::{Arriving, Lane, Lanes};
 use crate::pki::{Leaf, PeerIdentity, checked_name};
 use crate::shutdown::Shutdown;
 
@@ -192,7 +189,7 @@ impl Link {
             return Err(ConnectError::Handshake { addr: target.addr, reason }.into());
         }
         if link.0.lanes.carry() && matches!(link.peer().role, Role::Prefill | Role::Decode) {
-            let lanes_max = if hello.is_for_probe() { 1 } else { lanes_max(link.version()) };
+            let lanes_max = if hello.is_for_probe() { 1 } else { LANES_MAX };
             receiver.open_lanes(lanes_max).await.inspect_err(|error| link.close(&error.to_string()))?;
             if is_for_kv(hello) {
                 link.0.lanes.dial_rings().await;
@@ -211,13 +208,22 @@ impl Link {
             link.0.lanes.offer_rings();
         }
         // One that cannot be told of lanes is ending, and says so itself.
-        let _ = link.0.lanes.offer().map(|port| link.send_frame(&Message::Lanes { port }.into()));
+        let _ = link.0.lanes.offer().map(|port| link.send_frame(&Frame::Lanes { port }));
         Ok((link, receiver))
     }
 
     async fn begin(connection: Connection, ours: &Hello, dialed: bool) -> Result<(Self, LinkReceiver), LinkError> {
         let greeted = timeout(HELLO_TIMEOUT, greet(&connection, ours, dialed)).await;
         let greeted = greeted.unwrap_or_else(|_| Err(protocol(&connection, "no Hello in time")));
+        if greeted.is_err()
+            && let Some(error) = crate::protocol::refusal_by_peer(&connection)
+        {
+            if !dialed {
+                crate::protocol::warn_of_caller(&error);
+            }
+            return Err(error.into());
+        }
+
         // Where the reason was told already, this changes nothing.
         let (send, frames, hello) = greeted.inspect_err(|e| connection.close(CloseCode::Refused, &e.to_string()))?;
         let (lanes, draining, closed) = (Lanes::of(&connection, dialed), Shutdown::new(), OnceLock::new());
@@ -236,8 +242,7 @@ impl Link {
         self.0.waiting_bytes.load(Relaxed)
     }
 
-    /// Queues a frame; never waits. The link ends if the queue is full, the frame breaks the protocol's bounds, or
-    /// [`Frame::min_version`] is newer than [`Self::version`].
+    /// Queues a frame; never waits. The link ends if the queue is full, or the frame breaks the protocol's bounds.
     ///
     /// # Errors
     /// [`LinkClosed`] when the link has ended, or ends by this.
@@ -245,7 +250,7 @@ impl Link {
         if let Some(closed) = self.is_closed() {
             return Err(closed);
         }
-        let frame = match encode_frame(self.version(), frame) {
+        let frame = match encode_frame(frame) {
             Ok(frame) => frame,
             Err(e) => return Err(self.end(ClosedKind::Protocol, CloseCode::BadFrame, format!("cannot send: {e}"))),
         };
@@ -258,12 +263,6 @@ impl Link {
             }
             Err(TrySendError::Closed(_)) => Err(LinkClosed { kind: ClosedKind::Local, reason: "it is being closed".into() }),
         }
-    }
-
-    /// The negotiated protocol version: the newest that both peers offer.
-    #[must_use]
-    pub fn version(&self) -> Version {
-        self.0.connection.version
     }
 
     /// Who is at the other end, by its certificate; the holder of a role certificate has the name in its `Hello`.
@@ -351,14 +350,12 @@ impl Link {
     }
 
     /// Whether the KV pages that this side sends go through shared memory. It is final on the side that dialed.
-    #[doc(hidden)]
     #[must_use]
     pub fn shares_memory(&self) -> bool {
         self.0.lanes.rings.outgoing.get().is_some()
     }
 
     /// Why a link that this end dialed to a node of the same host has no shared memory.
-    #[doc(hidden)]
     #[must_use]
     pub fn shared_memory_failure(&self) -> Option<&str> {
         self.0.lanes.rings.failure.get().map(String::as_str)
@@ -409,7 +406,7 @@ impl LinkReceiver {
     /// Opens the lanes of a link that we dialed, where the peer says.
     async fn open_lanes(&mut self, lanes_max: usize) -> Result<(), LinkError> {
         let port = match timeout(HELLO_TIMEOUT, self.receive()).await {
-            Ok(Some(Frame::Message(Message::Lanes { port }))) => port,
+            Ok(Some(Frame::Lanes { port })) => port,
             Ok(None) => {
                 let (peer, closed) = (self.link.0.connection.peer.clone(), self.link.closed().await);
                 return Err(LinkError::Closed { peer, closed });
@@ -419,22 +416,20 @@ impl LinkReceiver {
         self.link.0.lanes.dial(port, lanes_max).await
     }
 
-    /// The next frame in its current form ([`Frame::into_current`]); `None` when the link has ended ([`Link::closed`] says why).
+    /// The next frame; `None` when the link has ended ([`Link::closed`] says why).
     /// What the peer's role may not send, a second `Hello`, and bytes that are no frame end it. A frame with an unknown required
     /// option ends only its request. Cancel-safe.
     pub async fn receive(&mut self) -> Option<Frame> {
-        self.next_supported().await.map(Frame::into_current)
-    }
-
-    async fn next_supported(&mut self) -> Option<Frame> {
         loop {
             let frame = self.next_allowed().await?;
-            let Connection { peer, lane_port, revoked, .. } = &self.link.0.connection;
-            // Only nodes have a port for KV.
-            if lane_port.is_some() && peer.role == Role::Coordinator && revoked.hear(&frame) {
+            if let Frame::Revoked(index, names) = frame {
+                // Coordinators have the list from the log. Only nodes have a port for KV.
+                if self.link.0.connection.lane_port.is_some() {
+                    self.link.0.connection.revoked.set(index, names.into_iter().collect());
+                }
                 continue;
             }
-            let Some(Refusal { frame: refusal, is_reply, .. }) = frame.refusal() else { return Some(frame) };
+            let Some(Refusal { frame: refusal, is_reply }) = frame.refusal() else { return Some(frame) };
             if !is_reply {
                 return Some(refusal);
             }
@@ -445,8 +440,8 @@ impl LinkReceiver {
 
     async fn next_allowed(&mut self) -> Option<Frame> {
         let (kind, code, reason) = match self.frames.next_frame().await {
-            Ok(Some(Frame::Message(Message::Refuse(reason)))) => (ClosedKind::Refused, CloseCode::Done, reason),
-            Ok(Some(frame)) if frame.may_send(self.link.peer().role) && !matches!(frame, Frame::Message(Message::Hello(_))) => {
+            Ok(Some(Frame::Refuse(reason))) => (ClosedKind::Refused, CloseCode::Done, reason),
+            Ok(Some(frame)) if frame.may_send(self.link.peer().role) && !matches!(frame, Frame::Hello(_)) => {
                 return Some(frame);
             }
             Ok(Some(frame)) => {
@@ -515,18 +510,18 @@ async fn greet(connection: &Connection, ours: &Hello, dialed: bool) -> Result<(S
     let stream = if dialed { connection.quic.open_bi().await } else { connection.quic.accept_bi().await };
     let (mut send, recv) = stream.map_err(|e| lost(connection, &e))?;
     if dialed {
-        say(connection, &mut send, Message::Hello(ours.clone())).await?;
+        say(connection, &mut send, Frame::Hello(ours.clone())).await?;
     }
     let (frames, theirs) = hear(connection, recv).await?;
     agree(connection, ours, &theirs, &mut send).await?;
     if !dialed {
-        say(connection, &mut send, Message::Hello(ours.clone())).await?;
+        say(connection, &mut send, Frame::Hello(ours.clone())).await?;
     }
     Ok((send, frames, theirs))
 }
 
-async fn say(connection: &Connection, stream: &mut SendStream, message: Message) -> Result<(), LinkError> {
-    let frame = encode_frame(connection.version, &message.into()).map_err(|e| protocol(connection, &e.to_string()))?;
+async fn say(connection: &Connection, stream: &mut SendStream, frame: Frame) -> Result<(), LinkError> {
+    let frame = encode_frame(&frame).map_err(|e| protocol(connection, &e.to_string()))?;
     stream.write_chunk(frame).await.map_err(|e| match e {
         quinn::WriteError::ConnectionLost(error) => lost(connection, &error),
         other => protocol(connection, &other.to_string()),
@@ -538,8 +533,8 @@ async fn hear(connection: &Connection, stream: RecvStream) -> Result<(FrameReade
     let peer = connection.peer.clone();
     let mut frames = FrameReader::new(stream);
     match frames.next_frame().await {
-        Ok(Some(Frame::Message(Message::Hello(hello)))) => Ok((frames, hello)),
-        Ok(Some(Frame::Message(Message::Refuse(reason)))) => Err(LinkError::Refused { peer, reason }),
+        Ok(Some(Frame::Hello(hello))) => Ok((frames, hello)),
+        Ok(Some(Frame::Refuse(reason))) => Err(LinkError::Refused { peer, reason }),
         Ok(Some(other)) => Err(protocol(connection, &format!("{} before Hello", frame_name(&other)))),
         Ok(None) => Err(protocol(connection, "no Hello")),
         Err(FrameError::Read(quinn::ReadError::ConnectionLost(error))) => Err(lost(connection, &error)),
@@ -551,7 +546,7 @@ async fn hear(connection: &Connection, stream: RecvStream) -> Result<(FrameReade
 async fn agree(connection: &Connection, ours: &Hello, theirs: &Hello, stream: &mut SendStream) -> Result<(), LinkError> {
     let revoked = connection.revoked.refusal(&connection.peer.claimed(&theirs.name));
     let Some(reason) = revoked.or_else(|| judge(ours, theirs, &connection.peer).err()) else { return Ok(()) };
-    if say(connection, stream, Message::Refuse(reason.clone())).await.is_ok() {
+    if say(connection, stream, Frame::Refuse(reason.clone())).await.is_ok() {
         let _ = stream.finish();
         let _ = timeout(Duration::from_secs(1), stream.stopped()).await;
     }
@@ -570,9 +565,8 @@ fn protocol(connection: &Connection, reason: &str) -> LinkError {
 
 /// The variant's name, out of the beginning of its `Debug` text: a message may be megabytes long.
 fn frame_name(frame: &Frame) -> String {
-    let message: &dyn fmt::Debug = if let Frame::Message(message) = frame { message } else { frame };
     let mut text = [0; 32];
-    let _ = write!(&mut text[..], "{message:?}");
+    let _ = write!(&mut text[..], "{frame:?}");
     text.into_iter().map(char::from).take_while(char::is_ascii_alphanumeric).collect()
 }
 

@@ -2,7 +2,7 @@
 //!
 //! A leaf certificate carries `millrace://<cluster>/<role>/<name>` as URI name, and the fixed DNS name [`TLS_NAME`] that TLS
 //! wants. Trust is the authority's signature; the name and role are the URI's. What a role may do is not decided here
-//! (`Message::may_send` is). Nothing is ever asked of the network.
+//! (`Frame::may_send` is). Nothing is ever asked of the network.
 //!
 //! A role certificate is shared by all processes of a role. It carries the URI `millrace://<cluster>/<role>` or the DNS name
 //! `<role>.<cluster>.millrace`, and each holder gives its name in `Hello`.
@@ -42,8 +42,8 @@ pub use self::ranks::{certified_name, rank_name};
 pub const ANY_NAME: &str = "*";
 /// The DNS name in every leaf certificate: TLS checks it, we check the URI.
 pub const TLS_NAME: &str = "millrace";
-/// The ALPN name of the newest protocol version; see [`crate::negotiate`].
-pub const ALPN: &[u8] = b"millrace/7";
+/// The ALPN name of a control connection; see [`crate::protocol`].
+pub const ALPN: &[u8] = b"millrace/8";
 /// The same for connections that carry KV.
 pub const KV_ALPN: &[u8] = b"millrace-kv/1";
 /// Bytes of a cluster's or a process's name.

@@ -1,17 +1,13 @@
 //! The nodes whose certificates are revoked, by name. An endpoint makes no link with them and ends those that it has.
 //!
-//! A coordinator gets the list from its replicated state, and sends it on each link to a node. It travels as a query that expects no
-//! answer, because nodes of every release ignore that, and an unknown kind of frame would end their link.
+//! A coordinator gets the list from its replicated state, and sends it on each link to a node.
 
 use std::collections::BTreeSet;
 
-use millrace_types::message::{Frame, Message, Role};
-use serde_json::{Value, json};
+use millrace_types::message::{Frame, Role};
 use tokio::sync::watch;
 
 use crate::pki::PeerIdentity;
-
-const QUERY: &str = "revoked_nodes";
 
 /// One endpoint's list. Clones share it.
 #[derive(Clone, Debug, Default)]
@@ -30,16 +26,6 @@ impl List {
         let is_revoked = matches!(peer.role, Role::Prefill | Role::Decode) && self.names.contains(name);
         is_revoked.then(|| format!("the certificate of {name} is revoked"))
     }
-
-    fn parse(json: &str) -> Option<Self> {
-        let query = serde_json::from_str::<Value>(json).ok().filter(|query| query["q"] == QUERY)?;
-        let names = query["names"].as_array()?.iter().map(|name| name.as_str().map(str::to_owned)).collect::<Option<_>>()?;
-        Some(Self { index: query["index"].as_u64()?, names })
-    }
-
-    fn frame(&self) -> Frame {
-        Message::Query { id: 0, json: json!({"q": QUERY, "index": self.index, "names": self.names}).to_string() }.into()
-    }
 }
 
 impl Revoked {
@@ -55,12 +41,6 @@ impl Revoked {
         });
     }
 
-    /// Takes the list from a coordinator's frame. Returns whether the frame is one.
-    pub(crate) fn hear(&self, frame: &Frame) -> bool {
-        let Frame::Message(Message::Query { json, .. }) = frame else { return false };
-        List::parse(json).map(|list| self.set(list.index, list.names)).is_some()
-    }
-
     /// Why there may be no link with `peer`, if so.
     pub(crate) fn refusal(&self, peer: &PeerIdentity) -> Option<String> {
         self.0.borrow().refusal(peer)
@@ -72,7 +52,7 @@ impl Revoked {
         loop {
             let (refusal, frame) = {
                 let list = lists.borrow_and_update();
-                (list.refusal(peer), (list.index > 0).then(|| list.frame()))
+                (list.refusal(peer), (list.index > 0).then(|| Frame::Revoked(list.index, list.names.iter().cloned().collect())))
             };
             if let Some(reason) = refusal {
                 return reason;

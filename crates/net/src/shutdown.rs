@@ -12,7 +12,6 @@ use tokio::sync::watch;
 pub struct Shutdown(watch::Sender<Option<String>>, Arc<AtomicBool>);
 
 /// What a parent writes to standard input some time before it stops the process.
-#[doc(hidden)]
 pub const STOP_NOTICE: &[u8] = b"stopping soon\n";
 
 impl Shutdown {
@@ -38,7 +37,6 @@ impl Shutdown {
     }
 
     /// Whether the parent has sent [`STOP_NOTICE`].
-    #[doc(hidden)]
     #[must_use]
     pub fn is_expected(&self) -> bool {
         self.1.load(Relaxed)

@@ -12,7 +12,6 @@ use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 
 use crate::endpoint::EndpointConfig;
 use crate::lane::packet_max;
-use crate::negotiate;
 use crate::pki::{ALPN, Identity, KV_ALPN, PkiError};
 
 /// UDP payload of the largest datagram unless set otherwise: a 9,000-byte Ethernet frame less IPv6 and UDP headers.
@@ -81,7 +80,7 @@ impl Settings {
         let alpn = if traffic == Traffic::Kv { KV_ALPN } else { ALPN };
         let (mut server_tls, mut client_tls) = (identity.server_tls(alpn)?, identity.client_tls(alpn)?);
         if traffic == Traffic::Control {
-            server_tls.alpn_protocols = negotiate::offer(negotiate::version_max().map_err(PkiError::Tls)?);
+            server_tls.alpn_protocols = crate::protocol::offer();
             client_tls.alpn_protocols.clone_from(&server_tls.alpn_protocols);
         }
         let tls = |e: quinn::crypto::rustls::NoInitialCipherSuite| PkiError::Tls(e.to_string());

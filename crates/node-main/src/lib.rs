@@ -8,16 +8,17 @@ mod start;
 
 use std::process::ExitCode;
 
-use millrace_core::message::Role;
+use millrace_checkpoint::spec::GpuStep;
 use millrace_model::args::ComputeArgs;
 use millrace_model::open::{self, ModelOptions};
-use millrace_model::pool_size::{PoolSize, StepLimits};
 use millrace_model::ranks::{Hosts, child_rank};
-use millrace_node::flags;
 use millrace_node::serve::follower::{Follower, Following};
 use millrace_node::serve::hosts::HostLinks;
 use millrace_node::serve::process::{Opened, run_node};
+use millrace_options::PoolSize;
+use millrace_options::flags;
 use millrace_options::{LimitFlags, NodeCommandLine, NodeFlags, Shared};
+use millrace_types::message::Role;
 
 use self::command_line::{Decode, Prefill};
 
@@ -56,12 +57,12 @@ fn run(role: Role, flags: NodeCommandLine) -> ExitCode {
         });
     }
     let mut node = limits.on_device(node, default_step);
-    let cores = millrace_options::placement::Topology::of_process().parallelism();
+    let cores = millrace_host::topology::Topology::of_process().parallelism();
     node.data_connections.get_or_insert(millrace_options::defaults::data_connections(cores, ranks));
     run_node(role, &node, &hosts, |links| {
         start::begin(&links, &node);
         let node = links.fetch_model(&node, &overrides)?;
-        let steps = StepLimits::new(node.step_tokens, node.rows);
+        let steps = GpuStep::new(node.step_tokens, node.rows);
         let compute = compute(links).paged_on_gpu().within(limits.range(&node), limits.context_tokens());
         within_limits(compute.open_sized(&model(&node), node.threads(), pool_size, steps)?, &limits)
     })

@@ -2,12 +2,13 @@
 
 use std::process::ExitCode;
 
-use millrace_core::message::Role;
-use millrace_memory::Limit;
+use millrace_host::Limit;
+use millrace_host::topology::{self, IdList, Topology};
 use millrace_model::ranks::child_rank;
-use millrace_node::telemetry::fatal;
-use millrace_options::placement::{self, BindFlags, IdList, Topology};
+use millrace_options::placement::{self, BindFlags};
 use millrace_options::{EngineFlags, HostFlags, NodeFlags};
+use millrace_telemetry::fatal;
+use millrace_types::message::Role;
 
 /// The share of a NUMA node's free memory that bound weights may take. Other memory that lands there first must not crowd them out.
 const BOUND_PERCENT_MAX: u64 = 75;
@@ -36,7 +37,7 @@ fn bind_rank(node: &mut NodeFlags, binding: &BindFlags, (engine, hosts): (&Engin
     if let Some(first) = engine.device.cuda {
         placer = binding.placer(topology);
         let has_choice = topology.numa_nodes().len() > 1;
-        let numa_node = |ordinal| millrace_model::device::pci_address(ordinal).and_then(|at| placement::numa_node_of_device(&at));
+        let numa_node = |ordinal| millrace_model::device::pci_address(ordinal).and_then(|at| topology::numa_node_of_device(&at));
         let gpu = |rank| first.saturating_add(rank);
         let gpus = (0..host_ranks).map(gpu).map(|ordinal| (ordinal, has_choice.then(|| numa_node(ordinal)).flatten()));
         ranks = placer.gpu_ranks(&Vec::from_iter(gpus))?;
@@ -57,7 +58,7 @@ fn bind_rank(node: &mut NodeFlags, binding: &BindFlags, (engine, hosts): (&Engin
     if *cpus == topology.cpus() {
         return Ok(());
     }
-    placement::bind(cpus).map_err(|error| format!("binding to CPUs {cpus}: {error}; --no-numa-bind starts without that"))?;
+    topology::bind(cpus).map_err(|error| format!("binding to CPUs {cpus}: {error}; --no-numa-bind starts without that"))?;
 
     let numa_nodes = topology.numa_nodes_of(cpus);
     let has_remote_memory = numa_nodes.iter().count() < topology.numa_nodes().len();
@@ -74,5 +75,5 @@ fn bind_weights(numa_nodes: &IdList, sharing_ranks: usize) {
     let Some(machine) = Limit::machine() else { return };
     let free_bytes = machine.within("the rank's NUMA nodes", numa_nodes).free_bytes;
     let bytes_max = free_bytes / 100 * BOUND_PERCENT_MAX / sharing_ranks as u64;
-    millrace_kernels::numa::bind_weights(&Vec::from_iter(numa_nodes.iter()), bytes_max);
+    millrace_simd::numa::bind_weights(&Vec::from_iter(numa_nodes.iter()), bytes_max);
 }

@@ -3,11 +3,11 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use millrace_core::message::Role;
 use millrace_model::startup;
 use millrace_node::serve::hosts::HostLinks;
-use millrace_node::telemetry::fatal;
 use millrace_options::NodeFlags;
+use millrace_telemetry::fatal;
+use millrace_types::message::Role;
 
 /// Comes before the first call of a GPU's driver. An error has been reported.
 pub(crate) fn watch(role: Role, node: &NodeFlags) -> Result<(), ExitCode> {

@@ -9,7 +9,6 @@ const PORT_STRIDE: usize = 2;
 
 /// A rank of a data-parallel group. Each host has an equal run of consecutive ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct DataRank {
     /// In the group.
     pub index: usize,

@@ -12,7 +12,6 @@ static NODE: LazyLock<Command> = LazyLock::new(|| NodeCommandLine::augment_args(
 
 /// All flags of `prefill-node` and `decode-node`.
 #[derive(Args, Clone, Debug)]
-#[non_exhaustive]
 pub struct NodeCommandLine {
     /// The process and the scheduler, before `limits` are applied.
     #[command(flatten)]
@@ -28,7 +27,6 @@ pub struct NodeCommandLine {
     pub engine: EngineFlags,
     /// The CPUs that the ranks run on.
     #[command(flatten, next_help_heading = "CPU binding")]
-    #[doc(hidden)]
     pub binding: BindFlags,
     /// The hosts that the ranks run on.
     #[command(flatten, next_help_heading = "Several hosts")]

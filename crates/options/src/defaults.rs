@@ -32,7 +32,7 @@ pub fn gpu_step(name: &str, memory_bytes: u64) -> StepSize {
 /// `--data-connections` of a node with so many ranks. One core fills one, and has other things to do.
 #[must_use]
 pub fn data_connections(cores: usize, ranks: usize) -> usize {
-    (cores / 4).clamp(1, (4 * ranks).clamp(1, millrace_net::lane::LANES_MAX))
+    (cores / 4).clamp(1, (4 * ranks).clamp(1, millrace_types::limits::LANES_MAX))
 }
 
 /// The help of a flag whose default is this `part` of the device's step.

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, ValueEnum, value_parser};
 use millrace_checkpoint::HfOverrides;
 use millrace_checkpoint::lora::{LORA_RANK_MAX, LoraModule};
-use millrace_types::layout::KvCacheDtype;
+use millrace_types::layout::KvDtype;
 
 use crate::declarations::with_defaults;
 use crate::speculative::DRAFT_TOKENS;
@@ -16,7 +16,6 @@ pub const DRAFT_TOKENS_MAX: usize = millrace_types::speculate::DRAFT_POSITIONS_M
 
 /// How the engine computes.
 #[derive(Args, Clone, Debug)]
-#[non_exhaustive]
 pub struct EngineFlags {
     /// Tokens in a step above which LibTorch's matmul replaces the built-in kernels: a number, `never`, or `measured` at startup
     #[arg(long, env = "MILLRACE_LIBTORCH_ABOVE", default_value = "measured", value_parser = parse_switch)]
@@ -29,7 +28,7 @@ pub struct EngineFlags {
     pub weights: Weights,
     /// Data type of the KV cache, the same on every node: `auto` (as --dtype), `bf16`, `f32`, `int8` (CPU) or `fp8` (GPU)
     #[arg(long, visible_alias = "kv-cache-dtype", env = "MILLRACE_KV_DTYPE", value_name = "TYPE")]
-    pub kv_dtype: Option<KvCacheDtype>,
+    pub kv_dtype: Option<KvDtype>,
     /// JSON of fields that replace those of the model's config.json; the same on every node and coordinator
     #[arg(long, value_name = "JSON")]
     pub hf_overrides: Option<HfOverrides>,
@@ -52,7 +51,7 @@ pub struct EngineFlags {
     #[arg(long, hide = true, env = "MILLRACE_LIBTORCH_DECODER")]
     pub libtorch_decoder: bool,
     /// Most draft tokens that speculative decoding verifies for a sequence in one step; 0 turns it off
-    #[arg(long, alias = "spec-tokens", env = "MILLRACE_SPECULATIVE_TOKENS", default_value_t = DRAFT_TOKENS, value_name = "N")]
+    #[arg(long, env = "MILLRACE_SPECULATIVE_TOKENS", default_value_t = DRAFT_TOKENS, value_name = "N")]
     #[arg(value_parser = value_parser!(u8).range(..=DRAFT_TOKENS_MAX as i64), help_heading = "Speculative decoding")]
     pub speculative_tokens: u8,
     /// A small model with the same tokenizer that drafts tokens, beside the lookup in the request's context: directory, GGUF file or Hugging Face id
@@ -80,7 +79,6 @@ pub struct EngineFlags {
 
 /// The flags that choose fast paths.
 #[derive(Args, Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct FastPathFlags {
     /// Do not use CUDA graphs; the same as --disable-fast-paths graphs
     #[arg(long, env = "MILLRACE_ENFORCE_EAGER")]
@@ -101,7 +99,6 @@ pub struct FastPathFlags {
 
 /// How a model is split.
 #[derive(Args, Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct ParallelFlags {
     /// Split each layer over this many ranks, one process and one device each; with --device cuda:N they take cuda:N, cuda:N+1, ...
     #[arg(long, env = "MILLRACE_TENSOR_PARALLEL_SIZE", default_value_t = 1, value_name = "N")]
@@ -128,7 +125,6 @@ pub struct ParallelFlags {
 
 /// The flags of LoRA adapters.
 #[derive(Args, Clone, Debug)]
-#[non_exhaustive]
 pub struct LoraFlags {
     /// Serve LoRA adapters: each a PEFT directory or a Hugging Face id, under the name that requests give as `model`
     #[arg(long, value_name = "NAME=PATH", num_args = 1..)]
@@ -162,7 +158,6 @@ impl Default for LoraFlags {
 
 /// The value of `--device`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Device {
     /// The number of the GPU; `None` for the CPU.
     pub cuda: Option<usize>,
@@ -183,7 +178,6 @@ impl std::str::FromStr for Device {
 
 /// A way to compute that is faster than LibTorch's plain operators, and must agree with them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-#[non_exhaustive]
 pub enum FastPath {
     /// Millrace's own CUDA kernels
     Kernels,
@@ -211,11 +205,6 @@ pub enum FastPath {
     SparseTopK,
     /// FlashAttention 3 on the entries that sparse MLA has chosen; it needs `sparse-attention` and `paged-flash`
     SparseFlash,
-}
-
-impl FastPath {
-    /// Those of release 0.2.0, each after those that it needs. [`ValueEnum::value_variants`] has all.
-    pub const ALL: [Self; 4] = [Self::Kernels, Self::Flash, Self::PackedMatmul, Self::Graphs];
 }
 
 impl std::fmt::Display for FastPath {

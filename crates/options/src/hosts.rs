@@ -6,7 +6,6 @@ use crate::declarations::with_defaults;
 
 /// The flags of a node that spans several hosts, for `#[command(flatten)]`.
 #[derive(Args, Clone, Debug)]
-#[non_exhaustive]
 pub struct HostFlags {
     /// Hosts that this node's ranks are spread over; each runs this command with its own --node-rank
     #[arg(long, env = "MILLRACE_NNODES", default_value_t = 1, value_name = "N", value_parser = value_parser!(u16).range(1..=1024))]

@@ -12,19 +12,18 @@ mod data_rank;
 mod declarations;
 pub mod defaults;
 mod engine;
+pub mod flags;
 mod help;
 mod hosts;
 mod limits;
 mod node;
-#[doc(hidden)]
+pub mod parsers;
 pub mod placement;
 mod pool;
 mod prices;
 mod speculative;
 mod step;
 mod tiers;
-
-pub use millrace_net::flags::fit_help;
 
 pub use self::data_rank::DataRank;
 pub use self::declarations::{FromNode, NodeCommandLine, Shared, declarations};

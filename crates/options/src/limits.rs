@@ -1,10 +1,10 @@
 //! vLLM's flags for a node's model and limits, and what they mean in terms of [`NodeFlags`].
 
+use crate::flags::ModelFlags;
+use crate::parsers::parse_step_tokens;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command};
 use millrace_checkpoint::gpu::LimitRange;
-use millrace_net::args::parse_step_tokens;
-use millrace_net::flags::ModelFlags;
 
 use crate::defaults::CPU_STEP;
 use crate::{NodeFlags, StepFlags, StepSize};
@@ -88,7 +88,6 @@ impl LimitFlags {
     }
 
     /// After [`Self::on_device`]: the limits that a GPU may lower those of `node` to.
-    #[doc(hidden)]
     #[must_use]
     pub fn range(&self, node: &NodeFlags) -> LimitRange {
         let mut range = self.given(node).range(StepSize::new(node.step_tokens, node.rows));
@@ -100,7 +99,6 @@ impl LimitFlags {
     }
 
     /// `--max-model-len`, if it is a number.
-    #[doc(hidden)]
     #[must_use]
     pub fn context_tokens(&self) -> Option<usize> {
         self.served.tokens_max()

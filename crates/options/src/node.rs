@@ -3,24 +3,24 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use crate::parsers::{parse_block_tokens, parse_coordinator, parse_data_connections, parse_step_tokens};
 use bytesize::ByteSize;
 use clap::{Args, ValueEnum};
-use millrace_net::address::HostPort;
-use millrace_net::args::{parse_block_tokens, parse_coordinator, parse_data_connections, parse_step_tokens};
-use millrace_net::telemetry::LogFormat;
+use millrace_telemetry::LogFormat;
+use millrace_types::address::HostPort;
 use millrace_types::layout::Dtype;
 
 use crate::TierOptions;
 use crate::declarations::with_defaults;
 use crate::defaults::{CPU_STEP, PROMPT_STEP_MS, WAITING, step_help};
-use crate::placement::{self, BindFlags, Topology};
+use crate::placement::{self, BindFlags};
+use millrace_host::topology::Topology;
 
 /// As `--model`: the model that the cluster serves, from its nodes.
 pub const CLUSTER_MODEL: &str = "auto";
 
 /// The values of `--kv-transport`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-#[non_exhaustive]
 pub enum KvTransport {
     /// Shared memory to the nodes of this host, and QUIC to all others
     Auto,
@@ -30,7 +30,6 @@ pub enum KvTransport {
 
 /// The flags of a node's process and scheduler, for `#[command(flatten)]`.
 #[derive(Args, Clone, Debug)]
-#[non_exhaustive]
 pub struct NodeFlags {
     /// This node's name, which must be unique and match its certificate, unless that is a role certificate
     #[arg(long, help_heading = "Cluster")]
@@ -45,7 +44,7 @@ pub struct NodeFlags {
     #[arg(long, env = "MILLRACE_ZONE", value_name = "NAME", value_parser = millrace_types::message::parse_zone, help_heading = "Cluster")]
     pub zone: Option<String>,
     /// The rollout that this node belongs to. Coordinators without weights move to its weights once all of them have the same --rollout
-    #[arg(long, env = "MILLRACE_ROLLOUT", value_name = "NAME", value_parser = millrace_net::args::parse_rollout, help_heading = "Cluster")]
+    #[arg(long, env = "MILLRACE_ROLLOUT", value_name = "NAME", value_parser = crate::parsers::parse_rollout, help_heading = "Cluster")]
     pub rollout: Option<String>,
     /// QUIC address for other nodes, required if the coordinators are on other hosts; port 0 picks a free port
     #[arg(long, default_value = "127.0.0.1:0", help_heading = "Network")]
@@ -160,7 +159,6 @@ pub struct NodeFlags {
     pub tiers: TierOptions,
     /// Where the process has placed its ranks.
     #[arg(skip)]
-    #[doc(hidden)]
     pub placement: placement::Report,
 }
 

@@ -4,7 +4,7 @@
 //! loads them. The rules here read no file: they get a [`Topology`].
 
 use clap::Args;
-pub use millrace_memory::topology::{IdList, Topology, bind, numa_node_of_device};
+use millrace_host::topology::{IdList, Topology};
 
 /// A rank with so many cores leaves one to the threads of the network and the scheduler. Every parallel section would otherwise
 /// wait for the compute thread that they have displaced.
@@ -20,7 +20,6 @@ const VISIBLE_NODES: &str = "CPU_VISIBLE_MEMORY_NODES";
 
 /// The flags that bind ranks to CPUs.
 #[derive(Args, Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct BindFlags {
     /// Keep each rank to one NUMA node, also if that leaves cores idle [default: a GPU's rank keeps to the GPU's node, and several CPU
     /// ranks divide the nodes]
@@ -60,7 +59,6 @@ pub struct Placer<'a> {
 
 /// Where a rank runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Placement {
     /// All of the topology's for a rank that is not bound.
     pub cpus: IdList,
@@ -70,7 +68,6 @@ pub struct Placement {
 
 /// What a node says of its placement in its log and to `millctl doctor`.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Report {
     /// Threads, CPUs and NUMA nodes of each rank.
     pub summary: String,
@@ -85,7 +82,7 @@ impl Report {
     #[must_use]
     pub fn remote_weights(&self) -> Option<(String, String)> {
         let nodes = self.weight_nodes.as_ref()?;
-        let percent = millrace_memory::topology::remote_percent(nodes).filter(|percent| *percent > REMOTE_PERCENT_MAX)?;
+        let percent = millrace_host::topology::remote_percent(nodes).filter(|percent| *percent > REMOTE_PERCENT_MAX)?;
         let what =
             format!("{percent}% of a rank's memory lies outside its NUMA node {nodes}, so it reads weights from remote memory");
         let cure = "give its container the capability SYS_NICE, which lets it bind memory, or drop the page cache before it starts";

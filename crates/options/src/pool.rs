@@ -1,15 +1,14 @@
 //! The flags that size a node's KV pools.
 
+use crate::flags::parse_count;
 use bytesize::ByteSize;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command};
-use millrace_net::flags::parse_count;
 
 use crate::defaults::GPU_MEMORY_UTILIZATION;
 
 /// How the size of the pool was given. Flatten it into a command that has `--kv-blocks`, before the field that takes that flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum PoolSize {
     /// No flag: the default of `--kv-blocks`, or less if that does not fit. On a GPU, what its memory allows.
     Unstated,
@@ -38,7 +37,6 @@ impl PoolSize {
 
 /// The flags that size a GPU node's pools, besides [`PoolSize`].
 #[derive(Args, Clone, Copy, Debug, Default)]
-#[non_exhaustive]
 pub struct GpuMemoryFlags {
     /// Share of the GPU's memory that the node uses.
     #[arg(help = format!(

@@ -10,7 +10,6 @@ const PRICE_MAX: f64 = 1e12;
 
 /// The prices that a user has given, in any one currency.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct PriceList {
     /// One GPU for an hour.
     pub gpu_hour: Option<f64>,

@@ -1,4 +1,4 @@
-//! `--speculative-config`, with vLLM's keys. `millrace_net::flags` has already dropped those that only tune vLLM's internals.
+//! `--speculative-config`, with vLLM's keys. `crate::flags` has already dropped those that only tune vLLM's internals.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -17,7 +17,6 @@ const KEYS: [&str; 6] = ["method", "model", "revision", "num_speculative_tokens"
 
 /// What drafts tokens.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum SpeculativeMethod {
     /// The checkpoint's own MTP head, if it has one.
     #[default]
@@ -34,7 +33,6 @@ pub enum SpeculativeMethod {
 
 /// How a node speculates. It prints as the value of `--speculative-config` that it was read from.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct SpeculativeConfig {
     /// What drafts.
     pub method: SpeculativeMethod,
@@ -83,9 +81,9 @@ impl FromStr for SpeculativeConfig {
         }
         let (method, model) = method_and_model(&keys)?;
         let tokens = count(&keys, "num_speculative_tokens", 0..=DRAFT_TOKENS_MAX)?;
-        let mut policy = DraftPolicy::default();
         // vLLM's suffix decoding chooses its own lengths too.
-        policy.is_fixed = tokens.is_some() && text(&keys, "method")? != Some("suffix");
+        let mut policy =
+            DraftPolicy { is_fixed: tokens.is_some() && text(&keys, "method")? != Some("suffix"), ..Default::default() };
         match (lookup_tokens(&keys)?, method) {
             (Some(bounds), _) => [policy.lookup_min, policy.lookup_max] = bounds,
             (None, SpeculativeMethod::Ngram) if policy.is_fixed => [policy.lookup_min, policy.lookup_max] = [NGRAM_TOKENS; 2],

@@ -8,7 +8,6 @@ use crate::defaults::CPU_STEP;
 
 /// The limits of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct StepSize {
     /// The token budget.
     pub tokens: u32,
@@ -30,7 +29,6 @@ impl From<(u32, u32)> for StepSize {
 
 /// The node flags that size a step, as far as they were given. For commands that estimate a node.
 #[derive(Args, Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct StepFlags {
     /// `--step-tokens`.
     #[arg(from_node = "step-tokens", default_value = None)]
@@ -53,7 +51,6 @@ impl StepFlags {
     }
 
     /// The limits that a GPU node with these flags may lower its `step` to.
-    #[doc(hidden)]
     #[must_use]
     pub fn range(self, step: StepSize) -> LimitRange {
         let is_batched = self.max_num_batched_tokens.is_some();

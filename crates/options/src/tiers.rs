@@ -7,7 +7,6 @@ use clap::Args;
 
 /// Where a node keeps KV beyond its pool.
 #[derive(Args, Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct TierOptions {
     /// Also keep cached KV in this directory, across restarts. No other process may use it, except with --kv-disk-slots
     #[arg(long, value_name = "PATH")]

@@ -98,7 +98,6 @@ pub fn ready_response(ready: Result<(), String>) -> Response {
 }
 
 /// The response to `/metrics`.
-#[doc(hidden)]
 #[must_use]
 pub fn metrics_response(text: String) -> Response {
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response()

@@ -9,7 +9,7 @@ use futures_util::TryStreamExt;
 use millrace_api::body::{self, BODY_BYTES_MAX};
 use millrace_api::error::ApiError;
 use millrace_api::images::IMAGES_BYTES_MAX;
-use millrace_memory::{Budget, Hold};
+use millrace_host::{Budget, Hold};
 
 /// The memory that bodies hold.
 #[derive(Clone, Default)]
@@ -50,7 +50,7 @@ impl AsRef<[u8]> for Held {
 
 #[cfg(test)]
 mod tests {
-    use millrace_memory::Limit;
+    use millrace_host::Limit;
 
     use super::*;
 

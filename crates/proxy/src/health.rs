@@ -61,14 +61,14 @@ impl Health {
     }
 
     /// A connection to the gateway at `address` has timed out. Its probes use other connections, so they may pass.
-    pub fn timed_out(&self, address: SocketAddr) {
+    pub(crate) fn timed_out(&self, address: SocketAddr) {
         if self.rules().timed_out(Instant::now().into_std(), address) {
             tracing::warn!(gateway = %address, seconds = AVOID.as_secs(), "the gateway acknowledges no bytes; avoiding it");
         }
     }
 
     /// Whether the gateway at `address` is shutting down, or has done so.
-    pub fn is_stopping(&self, address: SocketAddr) -> bool {
+    pub(crate) fn is_stopping(&self, address: SocketAddr) -> bool {
         matches!(self.of(address), Some(State::Stopping | State::Closed))
     }
 
@@ -78,7 +78,7 @@ impl Health {
     }
 
     /// As [`Self::is_lost`], but only a probe that began after this call counts. Waits for one if it must.
-    pub async fn is_still_lost(&self, address: SocketAddr) -> bool {
+    pub(crate) async fn is_still_lost(&self, address: SocketAddr) -> bool {
         let now = Instant::now();
         let mut probed = self.probed.subscribe();
         let is_known = probed.wait_for(|began| began.get(&address).is_none_or(|began| *began >= now) || !self.is_lost(address));
@@ -88,7 +88,7 @@ impl Health {
     }
 
     /// Waits until a request is to move. Cancel-safe.
-    pub async fn next_move(&self, waiter: Waiter) -> Move {
+    pub(crate) async fn next_move(&self, waiter: Waiter) -> Move {
         loop {
             let changed = self.changed.notified();
             let verdict = self.rules().judge(Instant::now().into_std(), waiter);

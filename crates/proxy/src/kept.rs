@@ -7,7 +7,7 @@
 use std::fmt::Write;
 
 use bytes::{Bytes, BytesMut};
-use millrace_memory::Hold;
+use millrace_host::Hold;
 use tokio::time::Instant;
 
 use millrace_api::front::{JOINT, NO_EVENT, Note, OVER, Resume};
@@ -60,12 +60,12 @@ impl Kept {
         Self { taken: Some(memory), tokens_max: 0, given, stage, is_within_event: false, arrived, first_us: None }
     }
 
-    pub fn can_resume(&self) -> bool {
+    pub(crate) fn can_resume(&self) -> bool {
         self.taken.is_some()
     }
 
     /// Whether the client has only the start of its last event.
-    pub fn is_within_event(&self) -> bool {
+    pub(crate) fn is_within_event(&self) -> bool {
         self.is_within_event
     }
 
@@ -147,8 +147,7 @@ impl Kept {
 impl Stage {
     /// How far a client is after this event.
     fn after(note: Option<Note>, event: &[u8]) -> Self {
-        // Gateways of the first release do not mark an error as the end.
-        let last = event.starts_with(OVER.as_bytes()) || event == b"data: [DONE]" || event.starts_with(b"data: {\"error\":");
+        let last = event.starts_with(OVER.as_bytes()) || event == b"data: [DONE]";
         match note {
             Some(Note::Elsewhere) => Self::Over,
             Some(Note::Close) => Self::Closed,
@@ -179,10 +178,8 @@ pub fn whole_events(mut piece: &[u8]) -> impl Iterator<Item = &[u8]> {
 
 /// Holds back the beginning of an event until its end (an empty line) has come.
 #[derive(Debug, Default)]
-#[doc(hidden)]
 pub struct Boundary(BytesMut);
 
-#[doc(hidden)]
 impl Boundary {
     /// Takes bytes; gives all that is whole.
     pub fn push(&mut self, data: &[u8]) -> Bytes {
@@ -210,7 +207,7 @@ mod tests {
     use super::*;
 
     fn kept() -> Kept {
-        Kept::new(millrace_memory::Budget::default().hold(""), Instant::now())
+        Kept::new(millrace_host::Budget::default().hold(""), Instant::now())
     }
 
     #[test]
@@ -264,7 +261,7 @@ mod tests {
         assert_eq!(stage(b": t 0 1 0\ndata: {\"choices\":[]}\n\n"), Stage::Begun);
         assert_eq!(stage(b": c\ndata: {}\n\n"), Stage::Closed);
         assert_eq!(stage(b": c\ndata: {}\n\ndata: [DONE]\n\n"), Stage::Over);
-        assert_eq!(stage(b"data: {\"error\":{}}\n\n"), Stage::Over);
+        assert_eq!(stage(b": over\ndata: {\"error\":{}}\n\n"), Stage::Over);
     }
 
     #[test]
@@ -275,7 +272,7 @@ mod tests {
 
     #[test]
     fn tokens_count_in_the_memory_budget_until_their_stream_cannot_be_resumed() {
-        let budget = millrace_memory::Budget::new(Some(millrace_memory::Limit::new("a limit", 256 << 10)));
+        let budget = millrace_host::Budget::new(Some(millrace_host::Limit::new("a limit", 256 << 10)));
         let event = b": t 0 1 0\ndata: x\n\n";
         let mut streams = [(); 2].map(|()| Kept::new(budget.hold(""), Instant::now()));
         for kept in &mut streams {
@@ -293,7 +290,7 @@ mod tests {
         let want = format!("data: {large}\n\ndata: b\n\ndata: c\n\ndata: error\n\n");
         // The request finds no room, or its first event is passed on in pieces.
         for cut in [tail.len(), 0, 1, 2, 3, 10, 11] {
-            let mut kept = Kept::new(millrace_memory::Budget::default().hold(""), Instant::now());
+            let mut kept = Kept::new(millrace_host::Budget::default().hold(""), Instant::now());
             if cut == tail.len() {
                 kept.forget();
             }

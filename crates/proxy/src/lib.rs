@@ -14,7 +14,6 @@ mod probe;
 mod prompt;
 mod send;
 mod span;
-#[doc(hidden)]
 pub mod standalone;
 mod stream;
 
@@ -44,10 +43,8 @@ use tokio::time::{Instant, sleep};
 use self::failover::{Preference, Waiter};
 use self::health::Health;
 use self::kept::Kept;
-#[doc(hidden)]
 pub use self::kept::{Boundary, whole_events};
 use self::metrics::Metrics;
-#[doc(hidden)]
 pub use self::probe::{is_ready, readiness_text};
 use self::span::ProxySpan;
 use self::stream::{FULL_WAIT_MAX, Live, MOVE_WAIT_MAX};
@@ -57,7 +54,8 @@ use millrace_api::error::ApiError;
 use millrace_api::front::{ADAPTER_HEADER, FINGERPRINT_HEADER, HEADER, NOTED, Order, TENTATIVE_HEADER};
 use millrace_api::listen;
 use millrace_api::server::Server;
-use millrace_api::{GatewayLoad, Rotation, failover};
+use millrace_control::failover;
+use millrace_control::rotation::{GatewayLoad, Rotation};
 
 /// Time to connect to a gateway.
 const CONNECT_WAIT_MAX: Duration = Duration::from_secs(2);
@@ -92,11 +90,9 @@ pub struct Gateway {
 }
 
 /// An HTTP client with whole bodies out and streamed bodies in.
-#[doc(hidden)]
 pub type HttpClient = Client<HttpConnector, Full<Bytes>>;
 
 /// A client that gives up a dead connection in time and sends small writes at once.
-#[doc(hidden)]
 pub fn http_client() -> HttpClient {
     client_with(UNACKNOWLEDGED_MAX)
 }
@@ -129,7 +125,7 @@ struct Inner {
 /// Serves until `stop` ends, then finishes what runs. `gateways` are those whose process lives.
 pub async fn serve(listener: TcpListener, gateways: watch::Receiver<Vec<Gateway>>, stop: impl Future<Output = ()>) {
     let router = Front::new(gateways).router(&listener);
-    listen::serve_as(Server::default(), listener, router, stop).await;
+    listen::serve(Server::default(), listener, router, stop).await;
 }
 
 /// In which order `gateways` are tried: ready before not, followers before the leader, in turn among equals.
@@ -253,7 +249,7 @@ struct Unanswered {
 
 impl Front {
     fn new(gateways: watch::Receiver<Vec<Gateway>>) -> Self {
-        millrace_memory::keep_request_buffers();
+        millrace_host::keep_request_buffers();
         millrace_api::resources::watch();
         let health = Health::watch(gateways.clone());
         Self(Arc::new(Inner {
@@ -370,9 +366,6 @@ impl Front {
                 Ok(response) if not_now(response.status()) && refusal.is_full() => {}
                 Ok(response) if not_now(response.status()) => refusal.busy = Some(response),
                 Ok(response) if response.status() == StatusCode::NOT_FOUND => refusal.unknown = Some(response),
-                Ok(response) if wanted.may_have_other_adapter(&response) => {
-                    wanted.span.unanswered(&gateway.name, "it is too old to keep the stream's adapter");
-                }
                 Ok(response) => return Ok((gateway, response)),
                 Err(why) => {
                     self.note_unanswered(wanted, &gateway, &why.reason);
@@ -466,11 +459,6 @@ fn nobody(failed: &[String]) -> ApiError {
 impl Wanted {
     fn api(&self) -> Api {
         Api::of_path(self.uri.path())
-    }
-
-    /// A gateway before 0.3.0 ignores [`ADAPTER_HEADER`], and does not say which adapter it uses.
-    fn may_have_other_adapter(&self, response: &Response<Incoming>) -> bool {
-        is_stream(response) && self.adapter.as_ref().is_some_and(|adapter| response.headers().get(ADAPTER_HEADER) != Some(adapter))
     }
 
     /// A 404 comes last: a gateway that is busy or does not answer may know the model.

@@ -71,7 +71,7 @@ pub async fn readiness_text(client: &HttpClient, http: impl Display, wait_max: D
 
 /// Whether two padded probes in a row time out, while the gateway answers small ones.
 ///
-/// A gateway returns the padding, so this tests both directions. One of release 0.5.0 or older does not.
+/// A gateway returns the padding, so this tests both directions.
 async fn drops_large_packets(client: &HttpClient, http: SocketAddr) -> bool {
     let url = format!("http://{http}/readyz");
     if !padded_probe_times_out(client, &url).await {

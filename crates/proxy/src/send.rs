@@ -40,7 +40,7 @@ impl Wanted {
 
     /// Whether a gateway that was offered the request beside its own has taken it.
     pub(crate) fn is_taken(&self, answer: &Answer) -> bool {
-        answer.as_ref().is_ok_and(|response| response.status().is_success() && !self.may_have_other_adapter(response))
+        answer.as_ref().is_ok_and(|response| response.status().is_success())
     }
 }
 

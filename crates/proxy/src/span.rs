@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
-use millrace_net::telemetry::trace::{self, Context, Span, SpanKind};
+use millrace_telemetry::trace::{self, Context, Span, SpanKind};
 
 /// Characters of a path that a span keeps.
 const PATH_CHARS_MAX: usize = 128;

@@ -6,9 +6,10 @@ use axum::http::HeaderMap;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use millrace_api::listen;
-use millrace_api::probes::{HealthServer, Probe, STALE_HEADER, padding_of, ready_response};
+use millrace_api::probes::{STALE_HEADER, padding_of};
 use millrace_api::server::Server;
-use millrace_net::telemetry::otlp;
+use millrace_probes::{HealthServer, Probe, ready_response};
+use millrace_telemetry::otlp;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
@@ -42,7 +43,7 @@ impl Proxy {
         if let Some(warning) = listen::file_limit_warning() {
             tracing::warn!("{warning}");
         }
-        listen::serve_as(server, listener, router.route("/ping", get(probe.clone()).post(probe)), stop).await;
+        listen::serve(server, listener, router.route("/ping", get(probe.clone()).post(probe)), stop).await;
     }
 
     fn answer_probe(&self, request: &HeaderMap) -> Response {

@@ -24,7 +24,7 @@ use millrace_api::front::{ADAPTER_CHANGED, EVENTS_HEADER, HEADER, NOTED};
 /// How long what a gateway has lost waits for one that takes it: longer than gateways wait for nodes.
 pub const MOVE_WAIT_MAX: Duration = Duration::from_secs(15);
 /// How long it waits while gateways say that they are full: as long as the SDKs do.
-pub const FULL_WAIT_MAX: Duration = Duration::from_secs(600);
+pub(crate) const FULL_WAIT_MAX: Duration = Duration::from_secs(600);
 /// How long it waits while gateways say that its adapter is gone: one may not have heard from the node that declares it yet.
 const ADAPTER_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Time for the body of a refusal.

@@ -134,7 +134,7 @@ async fn observed_front(gateways: Vec<Gateway>) -> (SocketAddr, watch::Sender<Ve
     let (sender, receiver) = watch::channel(gateways);
     let front = Front::new(receiver);
     let router = front.clone().router(&listener);
-    tokio::spawn(listen::serve_as(Server::default(), listener, router, std::future::pending()));
+    tokio::spawn(listen::serve(Server::default(), listener, router, std::future::pending()));
     (address, sender, front)
 }
 
@@ -230,13 +230,13 @@ fn with_adapter(script: Script) -> Script {
 }
 
 #[tokio::test]
-async fn a_stream_with_an_adapter_passes_a_gateway_that_does_not_confirm_it() {
-    let (dying, old) = (upstream("c-1", with_adapter(DIES_WITH_NOTES)).await, upstream("c-2", OPEN_STREAM).await);
-    let last = upstream("c-3", with_adapter(GOES_ON)).await;
-    let (front, _keep) = front(vec![dying.gateway, old.gateway.clone(), Gateway { leader: true, ..last.gateway.clone() }]).await;
+async fn a_resumed_stream_asks_for_the_adapter_that_it_began_with() {
+    let dying = upstream("c-1", with_adapter(DIES_WITH_NOTES)).await;
+    let last = upstream("c-2", with_adapter(GOES_ON)).await;
+    let (front, _keep) = front(vec![dying.gateway, Gateway { leader: true, ..last.gateway.clone() }]).await;
     let (_, text) = post(front, "{}").await;
     assert_eq!(text, "data: {\"a\":1}\n\ndata: {\"b\":2}\n\ndata: {\"e\":3}\n\ndata: [DONE]\n\n");
-    assert!([old, last].iter().all(|asked| asked.requests.lock()[0].contains("x-millrace-adapter: ab\r\n")));
+    assert!(last.requests.lock()[0].contains("x-millrace-adapter: ab\r\n"));
 }
 
 #[tokio::test]
@@ -471,7 +471,7 @@ async fn the_proxy_is_stale_while_it_has_only_stale_gateways() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let (_keep, gateways) = watch::channel(vec![gateway.gateway.clone()]);
-    let proxy = standalone::Proxy::start(gateways, Server::default(), &millrace_api::probes::HealthServer::default());
+    let proxy = standalone::Proxy::start(gateways, Server::default(), &millrace_probes::HealthServer::default());
     tokio::spawn(proxy.serve(listener, std::future::pending()));
     let client = http_client();
     let wait_max = Duration::from_secs(60);
@@ -548,7 +548,7 @@ mod slow {
             name.repeat(repeats)
         };
         let router = Router::new().route("/readyz", axum::routing::get(probe)).fallback(answer);
-        tokio::spawn(listen::serve_as(Server::default(), listener, router, std::future::pending()));
+        tokio::spawn(listen::serve(Server::default(), listener, router, std::future::pending()));
         gateway
     }
 

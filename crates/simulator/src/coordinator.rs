@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use millrace_cluster::cluster::{Answer, Command, Entry, PolicyCommand, Spec, TenantSetting};
 use millrace_control::SharedCluster;
 use millrace_control::decisions::Decisions;
 use millrace_control::drive::InMemory;
@@ -10,13 +11,10 @@ use millrace_control::models::{Models, Served, Weights};
 use millrace_control::pause::Answered;
 use millrace_control::rotation::{GatewayLoad, Rotation};
 use millrace_control::routing::Routing;
-use millrace_control::settings::{self, Setting};
 use millrace_control::types::{DEFAULT_TENANT, Output, RequestSpec, SubmitError};
-use millrace_core::cluster::{Answer, Command, Entry, PolicyCommand, Spec, TenantSetting};
-use millrace_core::identity::TenantKey;
-use millrace_core::ids::{ReplicaId, RequestId, Time};
-use millrace_core::sampling::mix;
-use millrace_core::version::Version;
+use millrace_types::identity::TenantKey;
+use millrace_types::ids::{ReplicaId, RequestId, Time};
+use millrace_types::sampling::mix;
 
 use crate::events::Event;
 use crate::network::End;
@@ -53,8 +51,6 @@ pub(crate) fn start(setup: &Setup, base: Instant) -> Result<Vec<Coordinator>, Se
 }
 
 fn configure(leader: &InMemory, setup: &Setup) -> Result<(), SetupError> {
-    let raise = leader.gateway().cluster.read().next_version([Some(Version::MAX)]);
-    raise.iter().for_each(|entry| _ = leader.commit(entry));
     for (number, name) in (1u64..).zip([DEFAULT_TENANT].into_iter().chain(setup.tenants.iter().map(|(name, _)| name.as_str()))) {
         let mut key = TenantKey([0; 32]);
         key.0[..8].copy_from_slice(&number.to_le_bytes());
@@ -72,12 +68,7 @@ fn configure(leader: &InMemory, setup: &Setup) -> Result<(), SetupError> {
 }
 
 fn set(leader: &InMemory, key: &str, value: &str) -> Result<(), SetupError> {
-    if let Some(setting) = Setting::of(key) {
-        let value = setting.spec.parse(value).map_err(|error| SetupError(error.to_string()))?;
-        leader.commit(&settings::entry(&[(setting, value)]));
-        return Ok(());
-    }
-    let known = || settings::keys().join(", ");
+    let known = || Spec::keys().join(", ");
     let spec = Spec::of(key).ok_or_else(|| SetupError(format!("{key:?} is no setting; there are {}", known())))?;
     let set = vec![(key.to_owned(), Some(spec.parse(value).map_err(|error| SetupError(error.to_string()))?))];
     leader.gateway().cluster.read().config().plan(None, &set).map_err(|error| SetupError(error.to_string()))?;
@@ -114,7 +105,6 @@ impl Simulator {
     }
 
     /// Request `number` has had a final answer, and the next question will begin with `history`.
-    #[doc(hidden)]
     pub fn prefill_during_pause(&mut self, number: u64, history: RequestSpec, answered: Answered) {
         let id = RequestId(!request_id(number).0);
         let at = number as usize % self.coordinators.len();

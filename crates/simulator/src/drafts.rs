@@ -2,17 +2,16 @@
 
 use millrace_checkpoint::ModelSpec;
 use millrace_checkpoint::spec::Layer;
-use millrace_core::engine::{StepOutput, StepRow};
-use millrace_core::sampling::{Sampling, mix};
-use millrace_core::speculate::Speculation;
 use millrace_options::SpeculativeConfig;
+use millrace_types::engine::{StepOutput, StepRow};
+use millrace_types::sampling::{Sampling, mix};
+use millrace_types::speculate::Speculation;
 
 /// Rows of a step with drafts, as in the CUDA backend.
 const ROWS_MAX: usize = 64;
 
 /// The head of every node.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Drafts {
     /// `--speculative-config`.
     pub config: SpeculativeConfig,

@@ -4,9 +4,9 @@ mod device_cache;
 
 use std::collections::VecDeque;
 
-use millrace_core::engine::{SampledToken, StepInput, StepOutput, StepRow};
-use millrace_core::ids::Time;
 use millrace_timing::{DraftHead, Shape, Work};
+use millrace_types::engine::{SampledToken, StepInput, StepOutput, StepRow};
+use millrace_types::ids::Time;
 
 use self::device_cache::DeviceCache;
 use crate::drafts::token_at;

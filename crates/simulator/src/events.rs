@@ -3,9 +3,9 @@
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 
-use millrace_core::ids::Time;
-use millrace_core::node::NodeInput;
-use millrace_core::tier::{Job, Medium};
+use millrace_scheduler::node::NodeInput;
+use millrace_scheduler::tier::{Job, Medium};
+use millrace_types::ids::Time;
 
 use crate::network::{Delivery, Stream};
 

@@ -2,11 +2,11 @@
 
 use std::ops::Range;
 
-use millrace_core::engine::{GroupState, RoundLoad, StepInput};
-use millrace_core::ids::Time;
-use millrace_core::message::DataParallel;
-use millrace_core::node::NodeInput;
+use millrace_scheduler::node::NodeInput;
 use millrace_timing::Work;
+use millrace_types::engine::{GroupState, RoundLoad, StepInput};
+use millrace_types::ids::Time;
+use millrace_types::message::DataParallel;
 
 use crate::Simulator;
 use crate::events::NodeEvent;
@@ -80,8 +80,7 @@ impl Simulator {
             if let Some(process) = &mut self.hosts[rank].process {
                 process.member.free = ends;
                 // The others' load only shapes the rank's next step, so the rank needs no turn for it.
-                let mut state = GroupState::default();
-                state.others = others;
+                let state = GroupState { others, ..Default::default() };
                 process.machine.feed(self.now, NodeInput::Group(state));
             }
             if !step.rows.is_empty() {

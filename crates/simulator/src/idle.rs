@@ -3,7 +3,7 @@
 //! The clock jumps for all processes at once, so whatever expires in the skipped time has expired afterwards. A jump at most doubles
 //! the idle time, and the cluster runs for a while after each, so that one timeout can still lead to the next.
 
-use millrace_core::ids::Time;
+use millrace_types::ids::Time;
 
 use crate::Simulator;
 

@@ -1,6 +1,6 @@
 //! A GPU cluster in virtual time, for `millload simulate` and `millload size`.
 //!
-//! Every decision is the product's: `millrace_core::node` schedules, caches and transfers, and `millrace_control` admits, routes and
+//! Every decision is the product's: `millrace_scheduler::node` schedules, caches and transfers, and `millrace_control` admits, routes and
 //! migrates. This crate is only their driver. It gives steps a duration (`engine`), links and storage a bandwidth (`network`, `storage`),
 //! and drives the machines of nodes (`node`) and coordinators (`coordinator`). There are no KV bytes and no Raft.
 //! Runs are deterministic. `tests/sim` drives the same machines with faults and real bytes, to find bugs instead of times.
@@ -24,16 +24,15 @@ use std::collections::VecDeque;
 use std::time::Instant;
 
 pub use drafts::Drafts;
-#[doc(hidden)]
 pub use drafts::ending_at;
 pub use memory::PoolBytes;
+use millrace_cluster::cluster::{Command, Entry, NodeState};
 use millrace_control::gateway::Gateway;
 use millrace_control::types::Output;
-use millrace_core::cluster::{Command, Entry, NodeState};
-use millrace_core::ids::Time;
-use millrace_core::message::Role;
-use millrace_core::node::NodeInput;
-use millrace_core::speculate::SpeculationStats;
+use millrace_scheduler::node::NodeInput;
+use millrace_types::ids::Time;
+use millrace_types::message::Role;
+use millrace_types::speculate::SpeculationStats;
 pub use setup::{Pool, Setup, SetupError};
 pub use zones::Zones;
 
@@ -67,7 +66,6 @@ pub struct Simulator {
 
 /// What an operator or a failure does to a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Fault {
     /// The process ends at once.
     Kill,
@@ -81,7 +79,6 @@ pub enum Fault {
 
 /// What a node has done since the start.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct NodeStats {
     /// `prefill-1`, `decode-1` and so on.
     pub name: String,
@@ -161,14 +158,12 @@ impl Simulator {
     }
 
     /// Tokens of a prompt and its answer, at most.
-    #[doc(hidden)]
     #[must_use]
     pub const fn context_tokens(&self) -> usize {
         self.setup.model.spec.max_positions
     }
 
     /// Whether the model has sliding windows or recurrent layers, so that a gateway sends breakpoints.
-    #[doc(hidden)]
     #[must_use]
     pub fn keeps_states(&self) -> bool {
         self.hosts.iter().filter_map(|host| host.process.as_ref()).any(|process| process.storage.has_windows())

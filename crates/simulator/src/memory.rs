@@ -2,8 +2,8 @@
 
 use millrace_checkpoint::gpu::{Footprint, GpuLimits, Target, default_host_blocks, layout_advice};
 use millrace_checkpoint::spec::{GpuNeeds, Parallel};
-use millrace_core::device::{DeviceMemory, KvOffload};
-use millrace_core::layout::Windows;
+use millrace_types::device::{DeviceMemory, KvOffload};
+use millrace_types::layout::Windows;
 
 use crate::storage::RecordBytes;
 use crate::{Pool, Setup, SetupError};
@@ -29,7 +29,6 @@ pub(crate) struct Blocks {
 
 /// The memory of one node's KV pools.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct PoolBytes {
     /// On all its GPUs, without the copies of KV heads that several ranks hold.
     pub device: u64,
@@ -50,7 +49,6 @@ impl Setup {
     ///
     /// # Errors
     /// As [`Self::device_tokens`].
-    #[doc(hidden)]
     pub fn limits(&self, pool: &Pool) -> Result<GpuLimits, SetupError> {
         Ok(self.blocks(pool)?.limits)
     }

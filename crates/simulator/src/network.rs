@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use millrace_core::ids::Time;
-use millrace_core::message::Frame;
-use millrace_core::node::{LinkNo, NodeInput, PathState, PeerLink, SpanJob};
-use millrace_core::version::Version;
+use millrace_scheduler::node::{NodeInput, PathState, PeerLink, SpanJob};
+use millrace_types::ids::LinkNo;
+use millrace_types::ids::Time;
+use millrace_types::message::Frame;
 
 use crate::Simulator;
 use crate::events::{Event, NodeEvent, ProcessId};
@@ -98,7 +98,7 @@ impl Simulator {
         };
         let link = self.network.connect(End::Node(from), End::Node(to));
         self.tell(to, NodeInput::PeerUp(link, self.hosts[from].stats.name.clone(), own_epoch));
-        self.tell(from, NodeInput::Dialed(PeerLink::new(link, name.into(), its_epoch, Version::MAX)));
+        self.tell(from, NodeInput::Dialed(PeerLink::new(link, name.into(), its_epoch)));
     }
 
     /// Both ends learn of it at once, as when a process ends.

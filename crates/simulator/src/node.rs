@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use millrace_core::engine::StepInput;
-use millrace_core::ids::{AttemptId, Generation, ReplicaId, Time};
-use millrace_core::message::{Join, Role};
-use millrace_core::node::{LinkNo, Node, NodeInput, NodeOutput, NodeSetup};
-use millrace_core::transfer::gate::{Gate, Place};
-use millrace_core::version::Version;
+use millrace_scheduler::node::{Node, NodeInput, NodeOutput, NodeSetup};
+use millrace_scheduler::transfer::gate::{Gate, Place};
 use millrace_timing::Shape;
+use millrace_types::engine::StepInput;
+use millrace_types::ids::LinkNo;
+use millrace_types::ids::{AttemptId, Generation, ReplicaId, Time};
+use millrace_types::message::{Join, Role};
 
 use crate::engine::Engine;
 use crate::events::{Event, NodeEvent, ProcessId};
@@ -106,10 +106,10 @@ impl Simulator {
         host.process =
             Some(Box::new(Process { machine, gates, storage, engine, member: Member::default(), timer: NO_TIMER, is_due: false }));
         // Real nodes do not start together, so their heartbeats are spread.
-        let linked = self.now.after(millrace_core::sampling::mix(index as u64) % 200_000);
+        let linked = self.now.after(millrace_types::sampling::mix(index as u64) % 200_000);
         for at in 0..self.coordinators.len() {
             let link = self.network.connect(End::Node(index), End::Coordinator(at));
-            self.coordinate(at, |machine, now| machine.connect(now, link, &join, Version::MAX));
+            self.coordinate(at, |machine, now| machine.connect(now, link, &join));
             self.schedule(linked, index, NodeEvent::Input(Box::new(NodeInput::UplinkUp(ReplicaId(at as u64 + 1), link))));
             self.send_details(index, link, Vec::new());
         }

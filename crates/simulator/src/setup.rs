@@ -1,14 +1,15 @@
 //! What is simulated: the model, the GPUs, the two pools and the flags of their nodes.
 
 use millrace_checkpoint::spec::Parallel;
-use millrace_core::batch::BatchConfig;
-use millrace_core::cluster::{NODES_MAX, REPLICAS_MAX};
-use millrace_core::layout::KvLayout;
-use millrace_core::message::ModelIdentity;
-use millrace_core::route::policy::Policy;
-use millrace_core::tier::{Limits, NodeSizes, TierConfig};
+use millrace_cluster::cluster::REPLICAS_MAX;
+use millrace_control::route::policy::Policy;
 use millrace_options::{StepFlags, StepSize, defaults};
+use millrace_scheduler::batch::BatchConfig;
+use millrace_scheduler::tier::{Limits, NodeSizes, TierConfig};
 use millrace_timing::{Device, Model, Shape};
+use millrace_types::layout::KvLayout;
+use millrace_types::limits::NODES_MAX;
+use millrace_types::message::ModelIdentity;
 
 use crate::Drafts;
 use crate::memory::BLOCKS_MAX;
@@ -27,7 +28,6 @@ pub struct SetupError(pub(crate) String);
 
 /// The nodes of one role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Pool {
     /// How many. A data-parallel group counts as one.
     pub replicas: u32,
@@ -63,7 +63,6 @@ impl Pool {
 
 /// A cluster.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Setup {
     /// What it serves.
     pub model: Model,
@@ -92,8 +91,7 @@ pub struct Setup {
     /// Tenants beside the default one, with their weights.
     pub tenants: Vec<(String, u32)>,
     /// Their other settings.
-    #[doc(hidden)]
-    pub tenant_settings: Vec<(String, millrace_core::cluster::TenantSetting, u64)>,
+    pub tenant_settings: Vec<(String, millrace_cluster::cluster::TenantSetting, u64)>,
     /// `--max-num-seqs` on [`Self::device`]. Other kinds of GPU take it from [`Self::size_steps`].
     pub sequences_max: u32,
     /// The flags that state a limit of the steps. A node may lower the others.
@@ -259,7 +257,7 @@ impl Setup {
     /// The layout that nodes and the gateway are told. Its pages are about [`COARSENESS`] times too small, so that a transfer has
     /// that many times fewer spans to simulate. Links and storage take the real pages' time, so the rates that nodes measure fit.
     pub(crate) fn nominal_layout(&self) -> KvLayout {
-        self.model.layout.with_vector_len(self.model.layout.vector_len().div_ceil(COARSENESS))
+        KvLayout { head_dim: self.model.layout.head_dim.div_ceil(COARSENESS), ..self.model.layout }
     }
 
     /// The real bytes of pages that have so many in the nominal layout.

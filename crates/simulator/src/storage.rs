@@ -4,12 +4,12 @@ mod shared;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use millrace_core::ids::{BlockHash, Time};
-use millrace_core::layout::{KvLayout, Windows};
-use millrace_core::node::NodeInput;
-use millrace_core::tier::run::{RunPages, RunRead, RunWrite};
-use millrace_core::tier::shared::{Group, Plan, Search};
-use millrace_core::tier::{Done, Job, Medium, Opened, Read, Sweep, TierConfig};
+use millrace_scheduler::node::NodeInput;
+use millrace_scheduler::tier::run::{RunPages, RunRead, RunWrite};
+use millrace_scheduler::tier::shared::{Group, Plan};
+use millrace_scheduler::tier::{Done, Job, Medium, Opened, PlainWrite, Read, Sweep, TierConfig};
+use millrace_types::ids::{BlockHash, Time};
+use millrace_types::layout::{KvLayout, Windows};
 
 pub(crate) use self::shared::SharedFiles;
 use crate::events::NodeEvent;
@@ -83,16 +83,13 @@ impl Storage {
 
     fn moved_bytes(&self, job: &Job, shared: &SharedFiles) -> u64 {
         match job {
-            Job::ReadRun(read) => self.bytes.of_record(!read.window),
-            Job::ReadShared(read, _) => self.bytes.of_record(!read.window),
             Job::ReadBatch(batch) => self.bytes.of_record(!batch.first.window) * batch.hashes.len() as u64,
-            Job::Write { .. } => self.bytes.of_record(false),
-            Job::WriteBare { .. } => self.bytes.bare,
+            Job::WritePlain(write) => self.bytes.of_record(write.is_bare),
             Job::WriteRun(run) => self.bytes.of_run(run.pages) * run.blocks.len() as u64,
             Job::WriteShared(run) => {
                 let records = match shared.plan(run, &self.group(run)) {
                     Plan::Singles(positions) => positions.len(),
-                    _ => run.blocks.len(),
+                    Plan::Run => run.blocks.len(),
                 };
                 self.bytes.of_run(run.pages) * records as u64
             }
@@ -100,18 +97,15 @@ impl Storage {
         }
     }
 
-    /// When the writes end for which a read waits, as in `millrace_storage::Order`. A probe does not need its `known_blocks`.
-    fn awaited_write(&self, medium: Medium, job: &Job, known_blocks: usize) -> Option<Time> {
+    /// When the writes end for which a read waits, as in `millrace_storage::Order`.
+    fn awaited_write(&self, medium: Medium, job: &Job) -> Option<Time> {
         let end = |file: BlockHash| self.writes.get(&(medium, file)).copied();
         match job {
-            Job::ReadRun(read) => end(read.location.run.name),
-            Job::ReadShared(read, group) => end(group.first.name).max(end(read.key.name)),
             Job::ReadBatch(batch) => match &batch.group {
                 Some(group) => batch.hashes.iter().chain([&group.first.name]).filter_map(|file| end(*file)).max(),
                 None => end(batch.first.location.run.name),
             },
-            Job::Probe(_, keys) | Job::ProbeHit(_, keys) => keys.iter().skip(known_blocks).filter_map(|key| end(key.name)).max(),
-            Job::ProbeAhead(known_blocks, probe) => self.awaited_write(medium, probe, *known_blocks),
+            Job::Probe(probe) => probe.keys.iter().skip(probe.known_blocks).filter_map(|key| end(key.name)).max(),
             _ => None,
         }
     }
@@ -126,7 +120,7 @@ impl Storage {
 /// The block that names the file which a job writes.
 fn written_file(job: &Job) -> Option<BlockHash> {
     match job {
-        Job::Write { key, .. } | Job::WriteBare { key, .. } => Some(key.name),
+        Job::WritePlain(write) => Some(write.key.name),
         Job::WriteRun(run) | Job::WriteShared(run) => Some(run.key.name),
         _ => None,
     }
@@ -157,7 +151,7 @@ impl Simulator {
         let storage = &mut process.storage;
         let bytes = storage.moved_bytes(&job, &self.shared);
         let takes_us = if bytes > 0 { (bytes as f64 * 1e6 / self.setup.storage_bytes_per_s) as u64 } else { METADATA_US };
-        let awaited = storage.awaited_write(medium, &job, 0).unwrap_or_default();
+        let awaited = storage.awaited_write(medium, &job).unwrap_or_default();
         let busy_until = storage.busy_until.entry((medium, job.is_read())).or_default();
         *busy_until = (*busy_until).max(self.now).after(takes_us);
         let done = (*busy_until).max(awaited.after(takes_us));
@@ -199,9 +193,6 @@ impl Simulator {
                 }
                 Done::WrittenRun(Ok(blocks))
             }
-            Job::ReadRun(read) => {
-                Done::Read(read.key, read.gate, read.block, process.finish_read(&read, None, files, layout.layers))
-            }
             Job::ReadBatch(batch) => {
                 let read_block = |at| process.finish_read(&batch.read_at(at), batch.group.as_ref(), files, layout.layers);
                 let reads = (0..batch.hashes.len()).map(read_block).collect();
@@ -219,10 +210,8 @@ impl Simulator {
                 Done::Removed(keys, Ok(()))
             }
             Job::Truncate(key, _) => Done::Removed(vec![key], Ok(())),
-            Job::Touch(..) if medium == Medium::Disk => Done::Touched(Ok(())),
-            Job::Read { key, gate, block, .. } if medium == Medium::Disk => Done::Read(key, gate, block, Read::Missing),
-            Job::Write { key, keep_us, .. } | Job::WriteBare { key, keep_us, .. } => {
-                let is_bare = matches!(job, Job::WriteBare { .. });
+            Job::Touch(..) => Done::Touched(Ok(())),
+            Job::WritePlain(PlainWrite { key, keep_us, is_bare, .. }) => {
                 let done = files.write_plain(key, now.after(keep_us), !is_bare);
                 if !matches!(done, Done::Written(_, Ok(false))) {
                     stats.shared_written_bytes += bytes.of_record(is_bare);
@@ -238,27 +227,18 @@ impl Simulator {
                 files.touch(&group, at, &windows, now.after(keep_us));
                 Done::Touched(Ok(()))
             }
-            Job::ReadShared(read, group) => {
-                Done::Read(read.key, read.gate, read.block, process.finish_read(&read, Some(&group), files, layout.layers))
+            Job::Probe(probe) => {
+                let search = probe.search(process.storage.group_blocks, process.storage.windows.as_ref());
+                Done::Probed(probe.load, search.stored_blocks(&*files) as u32)
             }
-            Job::ProbeAhead(known_blocks, job) => probe(files, process, &job, known_blocks),
-            Job::Probe(..) | Job::ProbeHit(..) => probe(files, process, &job, 0),
             Job::Sweep(bytes_max, quotas, evictions) => {
                 let nominal = RecordBytes::new(&self.setup, layout);
                 let mut usage = files.sweep(now, Sweep::new(bytes_max, quotas, &evictions), nominal);
                 usage.writers = writers;
                 Done::Swept(Ok(usage))
             }
-            other => unreachable!("no simulated storage does {other:?}"),
+            Job::CheckDrives => unreachable!("no simulated drive is lost"),
         };
         self.feed(host, NodeInput::StorageDone(medium, done));
     }
-}
-
-/// Executes a probe for a load that has so many leading blocks.
-fn probe(files: &SharedFiles, process: &Process, job: &Job, known_blocks: usize) -> Done {
-    let (Job::Probe(load, keys) | Job::ProbeHit(load, keys)) = job else { unreachable!("{job:?} is no probe") };
-    let windows = process.storage.windows.as_ref().filter(|_| matches!(job, Job::ProbeHit(..)));
-    let search = Search { keys, known_blocks, run_blocks: process.storage.group_blocks, windows };
-    Done::Probed(*load, search.stored_blocks(files) as u32)
 }

@@ -13,11 +13,11 @@ mod zones;
 
 use std::collections::BTreeMap;
 
+use millrace_control::route::policy::Policy;
 use millrace_control::types::{DEFAULT_TENANT, RequestSpec, RequestStats};
-use millrace_core::layout::KvDtype;
-use millrace_core::route::policy::Policy;
-use millrace_core::sampling::Sampling;
 use millrace_timing::{Device, Model, Shape, Work};
+use millrace_types::layout::KvDtype;
+use millrace_types::sampling::Sampling;
 
 use super::*;
 

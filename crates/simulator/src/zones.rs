@@ -1,8 +1,8 @@
 //! Sites: each pair has one link in each direction, which all its nodes share, and a delay. Nothing is lost on it.
 
-use millrace_core::ids::Time;
-use millrace_core::message::{Frame, PathSample};
-use millrace_core::node::LinkNo;
+use millrace_types::ids::LinkNo;
+use millrace_types::ids::Time;
+use millrace_types::message::{Frame, PathSample};
 
 use crate::network::End;
 use crate::node::Host;
@@ -10,7 +10,6 @@ use crate::{Setup, SetupError, Simulator};
 
 /// The nodes that are not at the coordinators' site.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Zones {
     /// Each zone's name and nodes. `prefill` and `decode` stand for a whole pool.
     pub members: Vec<(String, Vec<String>)>,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
 
 use memmap2::{Advice, MmapMut};
-use millrace_core::tier::record::ALIGN;
+use millrace_scheduler::tier::record::ALIGN;
 use parking_lot::Mutex;
 
 pub(crate) struct Buffer {

@@ -24,10 +24,10 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 
-use millrace_core::message::{FaultKind, StorageFault};
-use millrace_core::tier::record::{ALIGN, VERSION};
-use millrace_core::tier::shared::window_file;
-use millrace_core::tier::{Key, Medium};
+use millrace_scheduler::tier::record::{ALIGN, VERSION};
+use millrace_scheduler::tier::shared::window_file;
+use millrace_scheduler::tier::{Key, Medium};
+use millrace_types::message::{FaultKind, StorageFault};
 use parking_lot::Mutex;
 
 pub(crate) use self::clock::{shifted, stamp_us};
@@ -158,12 +158,12 @@ impl Directory {
 
     /// The size of a block's plain record, if it has one.
     pub fn plain_bytes(&self, key: &Key) -> Option<u64> {
-        self.formats.models.iter().find_map(|kind| Some(self.fs.metadata(&self.file(kind, key)).ok()?.bytes))
+        self.formats.models().find_map(|kind| Some(self.fs.metadata(&self.file(kind, key)).ok()?.bytes))
     }
 
     /// How much longer a block's bare plain record is retained.
     pub fn retained_us(&self, key: &Key) -> u64 {
-        let Ok(metadata) = self.fs.metadata(&self.file(self.formats.bare(), key)) else { return 0 };
+        let Ok(metadata) = self.fs.metadata(&self.file(&self.formats.model, key)) else { return 0 };
         stamp_us(metadata.modified, self.now()).max(0).unsigned_abs()
     }
 

@@ -6,11 +6,11 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Once};
 
-use millrace_core::identity::Owner;
-use millrace_core::ids::BlockHash;
-use millrace_core::layout::Windows;
-use millrace_core::tier::record::Format;
-use millrace_core::tier::{Done, Job, Key, Medium};
+use millrace_scheduler::tier::record::Format;
+use millrace_scheduler::tier::{Done, Job, Key, Medium};
+use millrace_types::identity::Owner;
+use millrace_types::ids::BlockHash;
+use millrace_types::layout::Windows;
 use parking_lot::Mutex;
 
 use crate::buffer::Buffers;
@@ -18,7 +18,7 @@ use crate::directory::Directory;
 use crate::drives::{Diagnosis, Drives};
 use crate::formats::Formats;
 use crate::open_files::OpenFiles;
-use crate::plain::PlainWrite;
+use crate::plain::PlainWriter;
 use crate::report::Reporter;
 use crate::sweep::Sweeper;
 use crate::task::Work;
@@ -27,7 +27,6 @@ use crate::{FileSystem, Pool, Task};
 
 /// The settings of a tier's driver.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Config {
     /// The kind of storage.
     pub medium: Medium,
@@ -35,15 +34,13 @@ pub struct Config {
     pub paths: Vec<PathBuf>,
     /// With `Some`, each drive has so many directories, and the driver takes the first that no other process has.
     pub slots: Option<u16>,
-    /// The format of the records in a disk's runs, and of bare records.
+    /// The format of the model's records.
     pub format: Format,
-    /// The format of plain records with all pages: `format`, or the same unpacked.
-    pub whole_format: Format,
     /// The format of a draft head's records.
     pub head: Option<Format>,
     /// The model's sliding windows or recurrent states.
     pub windows: Option<Windows>,
-    /// The engine's [weight format](millrace_core::engine::Engine::weight_format).
+    /// The engine's [weight format](millrace_types::engine::EngineInfo::weight_format).
     pub weight_format: Option<String>,
     /// The records of a run on shared storage.
     pub group_blocks: usize,
@@ -72,7 +69,6 @@ impl Config {
             paths,
             slots: None,
             format,
-            whole_format: format,
             head: None,
             windows: None,
             weight_format: None,
@@ -91,7 +87,6 @@ impl Config {
 
 /// A drive whose directory another process has locked.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct BusyDrive {
     /// The drive's position in [`Config::paths`].
     pub drive: usize,
@@ -146,7 +141,6 @@ impl Driver {
     }
 
     /// The bytes of each tenant that the last sweep left on shared storage.
-    #[doc(hidden)]
     #[must_use]
     pub fn swept_bytes(&self) -> Vec<(Owner, u64)> {
         self.swept_bytes.lock().clone()
@@ -179,10 +173,7 @@ impl Driver {
         let work = match job {
             _ if job.is_read() => Work::Read(job),
             Job::WriteRun(run) | Job::WriteShared(run) => Work::Run(Box::new(RunWriter::new(self, run, serial, pool))),
-            Job::Write { key, slot, keep_us } => Work::Plain(Box::new(PlainWrite::whole(self, key, slot, pool).kept_for(keep_us))),
-            Job::WriteBare { key, slot, keep_us } => {
-                Work::Plain(Box::new(PlainWrite::bare(self, key, slot, pool).kept_for(keep_us)))
-            }
+            Job::WritePlain(write) => Work::Plain(Box::new(PlainWriter::new(self, write, pool))),
             Job::Sweep(bytes_max, quotas, evictions) => Work::Sweep(Box::new(Sweeper::new(bytes_max, quotas, evictions))),
             Job::CheckDrives => Work::CheckDrives,
             job => Work::Update(job),

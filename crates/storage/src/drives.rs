@@ -7,8 +7,8 @@ use std::io;
 use std::ops::Index;
 use std::sync::Arc;
 
-use millrace_core::ids::BlockHash;
-use millrace_core::tier::Done;
+use millrace_scheduler::tier::Done;
+use millrace_types::ids::BlockHash;
 use parking_lot::Mutex;
 
 use crate::directory::Directory;

@@ -1,17 +1,18 @@
 //! The kinds of record that a tier stores for one model. Each kind has a directory of its own.
 
-use millrace_core::ids::BlockHash;
-use millrace_core::layout::Windows;
-use millrace_core::tier::Medium;
-use millrace_core::tier::record::{ALIGN, Format};
+use millrace_scheduler::tier::Medium;
+use millrace_scheduler::tier::record::{ALIGN, Format};
+use millrace_scheduler::tier::run::Location;
+use millrace_types::ids::BlockHash;
+use millrace_types::layout::Windows;
 
-use crate::Config;
+use crate::{Config, legacy};
 
 /// A record format, and the names of its directory.
 #[derive(Clone)]
 pub(crate) struct Kind {
     pub format: Format,
-    /// The name that all releases use.
+    /// The name that the first weight format takes.
     pub directory: String,
     /// The name if another weight format has taken the usual one.
     pub own_directory: String,
@@ -32,10 +33,10 @@ impl Kind {
 }
 
 pub(crate) struct Formats {
-    /// The kinds of the model's records that are read: the unpacked one, and then the packed one if the model has it.
-    pub models: Vec<Kind>,
-    /// The kind of a plain record with all pages.
-    pub whole: Kind,
+    /// The kind of the model's plain records, and of those in a disk's runs.
+    pub model: Kind,
+    /// The kind of the model's [legacy] records, if those have a directory of their own.
+    pub legacy: Option<Kind>,
     /// The kind of a draft head's records.
     pub head: Option<Kind>,
     /// The kind of window records.
@@ -56,14 +57,11 @@ impl Formats {
         let kind = |format: Format| Kind::new(format, config.weight_format.as_deref());
         let in_runs = |format: Format| kind(if config.medium == Medium::Shared { format.of_shared_runs() } else { format });
         let format = config.format;
-        let unpacked = Format::new(*format.fingerprint(), format.layers(), format.page(0).len());
-        let mut models = vec![kind(unpacked), kind(format)];
-        models.dedup_by(|one, other| one.directory == other.directory);
         let has_layered = config.stores_by_layer && config.medium == Medium::Disk;
         Self {
-            models,
+            model: kind(format),
+            legacy: legacy::unpacked_format(&format).map(kind),
             layered: has_layered.then(|| Kind::in_directory(format, format.layered_directory(), config.weight_format.as_deref())),
-            whole: kind(config.whole_format),
             head: config.head.map(kind),
             window: config.windows.as_ref().map(|_| kind(format.of_windows())),
             run: in_runs(format),
@@ -73,14 +71,19 @@ impl Formats {
         }
     }
 
-    /// The kind of a plain record without window pages.
-    pub fn bare(&self) -> &Kind {
-        &self.models[self.models.len() - 1]
+    /// The kinds that the model's plain records, or a disk's ordinary runs, may have.
+    pub fn models(&self) -> impl Iterator<Item = &Kind> {
+        self.legacy.iter().chain([&self.model])
+    }
+
+    /// The kind whose directory stands for the model, in the mark of evictions and the note of its weight format.
+    pub fn home(&self) -> &Kind {
+        self.legacy.as_ref().unwrap_or(&self.model)
     }
 
     /// The kinds of a block's plain records, or of a disk's runs. The head's is first, so that it never outlives the model's.
     pub fn head_and_models(&self) -> impl Iterator<Item = &Kind> {
-        self.head.iter().chain(&self.models).chain(&self.layered)
+        self.head.iter().chain(self.models()).chain(&self.layered)
     }
 
     /// The kinds of the runs that this tier writes. The head's is first, so that it never outlives the model's.
@@ -100,7 +103,7 @@ impl Formats {
 
     /// Whether a record of the model that has this size lacks its window pages.
     pub fn is_bare(&self, record_bytes: u64) -> bool {
-        self.windows.is_some() && record_bytes == self.bare_bytes(&self.bare().format) as u64
+        self.windows.is_some() && record_bytes == self.bare_bytes(&self.model.format) as u64
     }
 
     /// Whether a page of the model belongs to a sliding window or a recurrent state.
@@ -110,12 +113,17 @@ impl Formats {
 
     /// The size of a window record.
     pub fn window_bytes(&self) -> usize {
-        self.windows.as_ref().map_or(0, |windows| self.bare().format.bytes_with(windows.window_pages() as u16))
+        self.windows.as_ref().map_or(0, |windows| self.model.format.bytes_with(windows.window_pages() as u16))
     }
 
     /// The size of a draft head's record.
     pub fn head_bytes(&self) -> usize {
         self.head.as_ref().map_or(0, |head| head.format.bytes())
+    }
+
+    /// The size of the model's records in a disk's run. The index counts a draft head's record with each.
+    pub fn model_bytes(&self, location: &Location) -> usize {
+        location.record_bytes as usize - self.head_bytes()
     }
 
     /// The size of a buffer that has room for `bytes_min` and for any record, wherever that begins within a page.

@@ -9,9 +9,9 @@ mod write;
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 
-use millrace_core::ids::BlockHash;
-use millrace_core::tier::record::ALIGN;
-use millrace_core::tier::run;
+use millrace_scheduler::tier::record::ALIGN;
+use millrace_scheduler::tier::run;
+use millrace_types::ids::BlockHash;
 
 pub(crate) use self::read::Headers;
 pub(crate) use self::write::LayeredWrite;

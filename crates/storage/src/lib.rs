@@ -1,4 +1,4 @@
-//! The driver of a KV storage tier: it executes the jobs of `millrace_core::tier` on files (`docs/design/kv-tiers.md`).
+//! The driver of a KV storage tier: it executes the jobs of `millrace_scheduler::tier` on files (`docs/design/kv-tiers.md`).
 //!
 //! The crate starts no thread and makes no system call. A node runs it on threads over the real file system, and the fault simulator
 //! runs it over a simulated one. The life of a job:
@@ -7,9 +7,6 @@
 //! 2. [`Order::submit`] takes the task, and [`Order::poll`] gives it out when no earlier task stands in its way.
 //! 3. The caller repeats [`Task::step`] until the task is over. The driver reports the job's result from there.
 //! 4. [`Order::finish`] takes the task back.
-//!
-//! These items are internal to Millrace, and may change in any release.
-#![doc(hidden)]
 
 mod buffer;
 mod directory;
@@ -18,6 +15,7 @@ mod drives;
 mod file_system;
 mod formats;
 mod layered;
+mod legacy;
 mod open_files;
 mod opening;
 mod order;

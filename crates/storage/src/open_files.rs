@@ -7,8 +7,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-use millrace_core::ids::{AttemptId, BlockHash};
-use millrace_core::tier::Key;
+use millrace_scheduler::tier::Key;
+use millrace_types::ids::{AttemptId, BlockHash};
 use parking_lot::Mutex;
 
 use crate::File;

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::io;
 
 use bytesize::ByteSize;
-use millrace_core::tier::run::FoundRun;
-use millrace_core::tier::{Medium, Opened};
+use millrace_scheduler::tier::run::FoundRun;
+use millrace_scheduler::tier::{Medium, Opened};
 
 use crate::Driver;
 use crate::directory::Listed;
@@ -25,7 +25,7 @@ impl Driver {
     pub(crate) fn open(&self) -> Result<Opened, String> {
         let opened = match self.config.medium {
             Medium::Disk => self.open_disk()?,
-            _ => self.open_shared().map_err(|error| self.drives[0].explain(&error))?,
+            Medium::Shared => self.open_shared().map_err(|error| self.drives[0].explain(&error))?,
         };
         self.size_warning.call_once(|| self.check_size(&opened));
         Ok(opened)

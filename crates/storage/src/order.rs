@@ -6,15 +6,15 @@
 //! - An update waits only for the earlier writes that it concerns, so deletions do not keep writes from running together.
 //! - A read waits for the earlier writes of the files that it may need.
 //!
-//! The queues are bounded by the jobs that `millrace_core::tier` keeps in flight.
+//! The queues are bounded by the jobs that `millrace_scheduler::tier` keeps in flight.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use millrace_core::ids::BlockHash;
-use millrace_core::planted::{TierBug, planted_tier};
-use millrace_core::tier::Job;
-use millrace_core::tier::run::RunWrite;
+use millrace_scheduler::tier::Job;
+use millrace_scheduler::tier::run::RunWrite;
+use millrace_types::ids::BlockHash;
+use millrace_types::planted::{Bug, planted};
 
 use crate::Task;
 use crate::task::Work;
@@ -48,8 +48,8 @@ impl Order {
     /// Takes a new task. Tasks come in the order in which they were prepared.
     pub fn submit(&mut self, task: Task) {
         match &task.work {
-            Work::Read(job) => match self.awaited_write(job, 0) {
-                Some(write) if !planted_tier(TierBug::ReadOvertakesWrite) => self.reads.entry(write).or_default().push(task),
+            Work::Read(job) => match self.awaited_write(job) {
+                Some(write) if !planted(Bug::ReadOvertakesWrite) => self.reads.entry(write).or_default().push(task),
                 _ => self.ready.push_back(task),
             },
             Work::CheckDrives => self.ready.push_back(task),
@@ -111,7 +111,7 @@ impl Order {
 
     fn next_rename(&mut self) -> Option<Task> {
         let at = self.writing.iter().position(|writing| writing.written.is_some())?;
-        if at > 0 && !planted_tier(TierBug::RenamedOutOfOrder) {
+        if at > 0 && !planted(Bug::RenamedOutOfOrder) {
             return None;
         }
         self.writing.remove(at)?.written
@@ -125,23 +125,15 @@ impl Order {
     }
 
     /// The last unfinished write of a file that a read may need. Writes end in order, so the read need wait for no other.
-    /// A probe does not need its first `known_blocks`.
-    fn awaited_write(&self, read: &Job, known_blocks: usize) -> Option<u64> {
+    fn awaited_write(&self, read: &Job) -> Option<u64> {
         if self.last_writes.is_empty() {
             return None;
         }
         let last_write = |file: &BlockHash| self.last_writes.get(file).copied();
         match read {
-            Job::Read { key, .. } => last_write(&key.name),
-            Job::ReadRun(read) if read.window => last_write(&read.location.run.name).max(last_write(&read.key.name)),
-            Job::ReadRun(read) => last_write(&read.location.run.name),
-            Job::ReadShared(read, group) => last_write(&group.first.name).max(last_write(&read.key.name)),
-            // On shared storage each block may be a file of its own.
+            // A window record is named after its block, and on shared storage each block may be a file of its own.
             Job::ReadBatch(batch) => batch.hashes.iter().chain([&batch.first.location.run.name]).filter_map(last_write).max(),
-            Job::Probe(_, keys) | Job::ProbeHit(_, keys) => {
-                keys.iter().skip(known_blocks).filter_map(|key| last_write(&key.name)).max()
-            }
-            Job::ProbeAhead(known_blocks, probe) => self.awaited_write(probe, *known_blocks),
+            Job::Probe(probe) => probe.keys.iter().skip(probe.known_blocks).filter_map(|key| last_write(&key.name)).max(),
             Job::Check | Job::CloseFiles(_) => None,
             other => unreachable!("{other:?} is no read"),
         }
@@ -152,11 +144,7 @@ impl Order {
 fn must_follow(task: &Task, write: &RunWrite) -> bool {
     let file = file_of(write);
     match &task.work {
-        Work::Update(Job::Remove(_) | Job::RemoveWindows(_) | Job::Truncate(..))
-            if planted_tier(TierBug::RemovalOvertakesWrite) =>
-        {
-            false
-        }
+        Work::Update(Job::Remove(_) | Job::RemoveWindows(_) | Job::Truncate(..)) if planted(Bug::RemovalOvertakesWrite) => false,
         Work::Update(Job::Remove(keys) | Job::RemoveWindows(keys)) => keys.contains(&file),
         Work::Update(Job::Truncate(_, location)) => location.run == file,
         Work::Update(Job::Touch(key, _)) => *key == file,

@@ -1,52 +1,49 @@
-//! Writes plain records: those that are files of their own, which all releases read.
+//! Plain records: files of shared storage that have one block, with or without its window pages.
 
-use std::io;
+use std::io::{self, ErrorKind};
 
-use millrace_core::ids::Slot;
-use millrace_core::tier::{Done, Key, Medium};
+use millrace_scheduler::tier::run::Slice;
+use millrace_scheduler::tier::{Done, PlainWrite, Read};
 
 use crate::buffer::Buffer;
-use crate::directory::Directory;
-use crate::drives::Diagnosis;
+use crate::directory::StoredRecord;
 use crate::file_system::is_full;
 use crate::formats::Kind;
+use crate::read::{Failure, Reader};
 use crate::{Driver, Pool};
 
 /// The copy of a block, on its way to a file.
-pub(crate) struct PlainWrite {
-    pub key: Key,
-    keep_us: u64,
-    is_bare: bool,
+pub(crate) struct PlainWriter {
+    pub write: PlainWrite,
     /// The model's record, and then the head's if there is one. They are not sealed yet.
     records: Vec<Buffer>,
 }
 
-impl PlainWrite {
-    /// Copies all pages that the block in `slot` has.
-    pub fn whole(driver: &Driver, key: Key, slot: Slot, pool: &dyn Pool) -> Self {
-        Self { key, keep_us: 0, is_bare: false, records: Vec::new() }.copy(driver, slot, pool)
-    }
+impl PlainWriter {
+    /// Copies the block's pages.
+    pub fn new(driver: &Driver, write: PlainWrite, pool: &dyn Pool) -> Self {
+        let PlainWrite { key, slot, is_bare, .. } = write;
+        let format = &driver.formats.model.format;
+        let is_copied = |page: u16| pool.has_page(slot, page) && !(is_bare && driver.formats.is_window_page(page));
+        let pages = (0..format.layers()).filter(|page| is_copied(*page)).count();
+        let mut record = driver.buffers.take(format.bytes_with(pages as u16));
+        format.fill(&key.name, &mut record, |page| is_copied(page).then(|| pool.page(slot, page)));
+        let mut records = vec![record];
 
-    /// Copies the block in `slot` without its window pages.
-    pub fn bare(driver: &Driver, key: Key, slot: Slot, pool: &dyn Pool) -> Self {
-        Self { key, keep_us: 0, is_bare: driver.formats.windows.is_some(), records: Vec::new() }.copy(driver, slot, pool)
-    }
-
-    /// The same write, of a file that is stamped with this long after it is stored.
-    pub fn kept_for(self, keep_us: u64) -> Self {
-        Self { keep_us, ..self }
+        if let Some(head) = &driver.formats.head {
+            let mut record = driver.buffers.take(head.format.bytes());
+            head.format.fill(&key.name, &mut record, |page| Some(pool.page(slot, format.layers() + page)));
+            records.push(record);
+        }
+        Self { write, records }
     }
 
     pub fn store(&mut self, driver: &Driver) -> Done {
-        let done = loop {
-            let drive = driver.drives.working_for(&self.key.name)[0];
-            let directory = &driver.drives[drive];
-            match self.store_in(driver, directory) {
-                Ok(done) => break done,
-                Err(error) if is_full(&error) => break driver.full(self.key, directory.explain(&error)),
-                Err(_) if driver.drives.diagnose(drive) == Diagnosis::Lost => {}
-                Err(error) => break Done::Written(self.key, Err(directory.explain(&error))),
-            }
+        let key = self.write.key;
+        let done = match self.store_records(driver) {
+            Ok(done) => done,
+            Err(error) if is_full(&error) => driver.full(key, driver.shared().explain(&error)),
+            Err(error) => Done::Written(key, Err(driver.shared().explain(&error))),
         };
         for record in self.records.drain(..) {
             driver.buffers.give_back(record);
@@ -54,53 +51,79 @@ impl PlainWrite {
         done
     }
 
-    fn kind<'a>(&self, driver: &'a Driver) -> &'a Kind {
-        if self.is_bare { driver.formats.bare() } else { &driver.formats.whole }
-    }
-
-    fn copy(mut self, driver: &Driver, slot: Slot, pool: &dyn Pool) -> Self {
-        let format = &self.kind(driver).format;
-        let is_left_out = |page: u16| self.is_bare && driver.formats.is_window_page(page);
-        let is_copied = |page: u16| pool.has_page(slot, page) && !is_left_out(page);
-        let pages = (0..format.layers()).filter(|page| is_copied(*page)).count();
-        let mut record = driver.buffers.take(format.bytes_with(pages as u16));
-        format.fill(&self.key.name, &mut record, |page| is_copied(page).then(|| pool.page(slot, page)));
-        self.records.push(record);
-        if let Some(head) = &driver.formats.head {
-            let mut record = driver.buffers.take(head.format.bytes());
-            head.format.fill(&self.key.name, &mut record, |page| Some(pool.page(slot, format.layers() + page)));
-            self.records.push(record);
-        }
-        self
-    }
-
-    fn store_in(&mut self, driver: &Driver, directory: &Directory) -> io::Result<Done> {
-        let done = match directory.plain_bytes(&self.key) {
+    fn store_records(&mut self, driver: &Driver) -> io::Result<Done> {
+        let PlainWrite { key, keep_us, .. } = self.write;
+        let directory = driver.shared();
+        let kind = &driver.formats.model;
+        let done = match directory.plain_bytes(&key) {
             None => {
-                self.write(directory, self.kind(driver), 0, self.keep_us)?;
-                Done::Written(self.key, Ok(true))
+                self.store_record(driver, kind, 0, keep_us)?;
+                Done::Written(key, Ok(true))
             }
             Some(bytes) if driver.formats.is_bare(bytes) && bytes < self.records[0].len() as u64 => {
-                self.write(directory, self.kind(driver), 0, self.keep_us.max(directory.retained_us(&self.key)))?;
-                Done::Extended(self.key)
+                self.store_record(driver, kind, 0, keep_us.max(directory.retained_us(&key)))?;
+                Done::Extended(key)
             }
             Some(_) => {
                 // A file that cannot be stamped is damaged, and the next read deletes it.
-                let _ = directory.touch(&self.key, self.keep_us);
-                Done::Written(self.key, Ok(false))
+                let _ = directory.touch(&key, keep_us);
+                Done::Written(key, Ok(false))
             }
         };
-        if let Some(head) = &driver.formats.head {
-            let is_stored = driver.config.medium == Medium::Shared && directory.fs.exists(&directory.file(head, &self.key));
-            if !is_stored {
-                self.write(directory, head, 1, self.keep_us)?;
-            }
+
+        if let Some(head) = &driver.formats.head
+            && !directory.fs.exists(&directory.file(head, &key))
+        {
+            self.store_record(driver, head, 1, keep_us)?;
         }
         Ok(done)
     }
 
-    fn write(&mut self, directory: &Directory, kind: &Kind, record: usize, keep_us: u64) -> io::Result<()> {
-        kind.format.seal(&self.key, &mut self.records[record]);
-        directory.write_record(kind, &self.key, &self.records[record], keep_us)
+    fn store_record(&mut self, driver: &Driver, kind: &Kind, record: usize, keep_us: u64) -> io::Result<()> {
+        kind.format.seal(&self.write.key, &mut self.records[record]);
+        driver.shared().write_record(kind, &self.write.key, &self.records[record], keep_us)
+    }
+}
+
+impl Reader<'_> {
+    /// Reads the block's plain record, with the head's. A damaged file is deleted, so that the next write replaces it.
+    pub fn read_plain(&mut self) -> Read {
+        let driver = self.driver;
+        let bytes = match self.load_plain() {
+            Ok(bytes) => bytes,
+            Err(Failure::Damaged(fault)) => {
+                let removed = driver.drives.on_each(|directory| directory.remove(&[self.key]));
+                return removed.map_or_else(Read::Failed, |()| Read::Lost(fault));
+            }
+            Err(failure) => return failure.into(),
+        };
+        if let Some(head) = &driver.formats.head
+            && self.load_head(head, self.key, 0)
+        {
+            // The block can do without this file.
+            let _ = driver.drives.on_each(|directory| directory.remove_file(head, &self.key).map(drop));
+        }
+        if driver.formats.is_bare(bytes as u64) { Read::Bare } else { Read::Hit }
+    }
+
+    /// Returns the size of the record.
+    fn load_plain(&mut self) -> Result<usize, Failure> {
+        let driver = self.driver;
+        for kind in driver.formats.models() {
+            let path = driver.shared().file(kind, &self.key);
+            let result = driver.shared().open_records(&path).and_then(|file| {
+                let bytes = file.metadata()?.bytes;
+                if !kind.format.allows(bytes) {
+                    return Err(ErrorKind::UnexpectedEof.into());
+                }
+                let stored = StoredRecord { kind, file: self.key, index: 0, bytes: bytes as usize };
+                Ok(self.place(&*file, &stored, Slice::WHOLE, 0)?.then_some(stored.bytes))
+            });
+            match driver.judge(result, 0, &path) {
+                Err(Failure::Missing) => {}
+                result => return result,
+            }
+        }
+        Err(Failure::Missing)
     }
 }

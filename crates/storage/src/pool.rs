@@ -3,9 +3,9 @@
 use std::io::{self, IoSliceMut};
 use std::ops::{Deref, Range};
 
-use millrace_core::ids::{AttemptId, BlockHash, Generation, Slot};
-use millrace_core::tier::Key;
-use millrace_core::tier::record::Format;
+use millrace_scheduler::tier::Key;
+use millrace_scheduler::tier::record::Format;
+use millrace_types::ids::{AttemptId, BlockHash, Generation, Slot};
 
 /// The pages of a node's blocks. Those of a draft head are numbered after the model's.
 pub trait Pool {
@@ -32,7 +32,6 @@ pub type FillPages<'a> = &'a dyn Fn(&mut [IoSliceMut<'_>]) -> io::Result<bool>;
 
 /// The same page of consecutive blocks.
 #[derive(Clone, Copy)]
-#[non_exhaustive]
 pub struct PageRow<'a> {
     /// The gate through which the pages go.
     pub gate: AttemptId,
@@ -65,7 +64,6 @@ impl Deref for Page<'_> {
 }
 
 /// A record that has been read, and is not verified yet.
-#[non_exhaustive]
 pub struct Record<'a> {
     /// The block that the record must be of.
     pub key: Key,

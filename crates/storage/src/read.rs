@@ -5,10 +5,10 @@
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
-use millrace_core::ids::{AttemptId, Generation};
-use millrace_core::message::{FaultKind, StorageFault};
-use millrace_core::tier::run::{BatchRead, RunRead, Slice};
-use millrace_core::tier::{Done, Job, Key, Medium, Read};
+use millrace_scheduler::tier::run::{BatchRead, RunRead, Slice};
+use millrace_scheduler::tier::{Done, Job, Key, Read};
+use millrace_types::ids::{AttemptId, Generation};
+use millrace_types::message::{FaultKind, StorageFault};
 
 use crate::buffer::Buffer;
 use crate::directory::StoredRecord;
@@ -43,7 +43,7 @@ pub(crate) struct Reader<'a> {
     pub driver: &'a Driver,
     pool: &'a dyn Pool,
     buffer: Buffer,
-    key: Key,
+    pub key: Key,
     pub gate: AttemptId,
     generation: Generation,
     block: u32,
@@ -52,16 +52,9 @@ pub(crate) struct Reader<'a> {
 impl Driver {
     /// Executes a job that waits for no update.
     pub(crate) fn read(&self, job: &Job, pool: &dyn Pool) -> Done {
-        let done = |read: &RunRead, result| Done::Read(read.key, read.gate, read.block, result);
         match job {
-            Job::Read { key, gate, generation, block } => {
-                Done::Read(*key, *gate, *block, self.reader(pool, *key, (*gate, *generation, *block)).run(Reader::read_plain))
-            }
-            Job::ReadRun(read) => done(read, self.read_batch(&BatchRead::new(*read, vec![read.key.name]), pool).remove(0)),
-            Job::ReadShared(read, group) => done(read, self.run_reader(pool, read).run(|reader| reader.read_shared(read, group))),
             Job::ReadBatch(batch) => Done::ReadBatch(batch.clone(), self.read_batch(batch, pool)),
-            Job::Probe(..) | Job::ProbeHit(..) => self.probe(job, 0),
-            Job::ProbeAhead(known_blocks, probe) => self.probe(probe, *known_blocks),
+            Job::Probe(probe) => self.probe(probe),
             Job::Check => Done::Touched(self.drives.on_each(|directory| directory.check_claim())),
             Job::CloseFiles(gate) => {
                 self.open_files.close(*gate);
@@ -78,18 +71,15 @@ impl Driver {
             results.push(match (results.last(), &batch.group) {
                 // Storage that has failed may take long to fail again.
                 (Some(failed @ Read::Failed(_)), _) => failed.clone(),
-                (_, Some(group)) => self.run_reader(pool, &read).run(|reader| reader.read_shared(&read, group)),
-                (_, None) => self.run_reader(pool, &read).run(|reader| reader.read_run(&read, layered.next())),
+                (_, Some(group)) => self.reader(pool, &read).run(|reader| reader.read_shared(&read, group)),
+                (_, None) => self.reader(pool, &read).run(|reader| reader.read_run(&read, layered.next())),
             });
         }
         results
     }
 
-    fn run_reader<'a>(&'a self, pool: &'a dyn Pool, read: &RunRead) -> Reader<'a> {
-        self.reader(pool, read.key, (read.gate, read.generation, read.block))
-    }
-
-    fn reader<'a>(&'a self, pool: &'a dyn Pool, key: Key, (gate, generation, block): (AttemptId, Generation, u32)) -> Reader<'a> {
+    fn reader<'a>(&'a self, pool: &'a dyn Pool, read: &RunRead) -> Reader<'a> {
+        let RunRead { key, gate, generation, block, .. } = *read;
         Reader { driver: self, pool, buffer: self.buffers.take(self.formats.buffer_bytes(0)), key, gate, generation, block }
     }
 
@@ -118,33 +108,13 @@ impl Reader<'_> {
         result
     }
 
-    /// Reads a record that is a file of its own, with the head's. A damaged file is deleted, so that the next write replaces it.
-    pub fn read_plain(&mut self) -> Read {
-        let driver = self.driver;
-        let bytes = match self.load_plain() {
-            Ok(bytes) => bytes,
-            Err(Failure::Damaged(fault)) => {
-                let removed = driver.drives.on_each(|directory| directory.remove(&[self.key]));
-                return removed.map_or_else(Read::Failed, |()| Read::Lost(fault));
-            }
-            Err(failure) => return failure.into(),
-        };
-        if let Some(head) = &driver.formats.head
-            && self.load_head(head, self.key, 0)
-        {
-            // The block can do without this file.
-            let _ = driver.drives.on_each(|directory| directory.remove_file(head, &self.key).map(drop));
-        }
-        if driver.formats.is_bare(bytes as u64) { Read::Bare } else { Read::Hit }
-    }
-
-    /// Reads the pages that `read` needs now of a record of the model. Returns the slice that was read.
-    pub fn load_model(&mut self, stored: &StoredRecord, read: &RunRead) -> Result<Slice, Failure> {
-        // The pages of a slice are at known places only in a record that has all pages, or all but those of windows.
-        let format = &stored.kind.format;
-        let has_known_pages = [format.bytes(), self.driver.formats.bare_bytes(format)].contains(&stored.bytes);
-        let slice = if has_known_pages && !read.window { read.slice } else { Slice::WHOLE };
-        self.load(stored, slice, 0).map(|()| slice)
+    /// Reads the pages that `read` needs now, from the bare record after `index` others in a run. Returns the slice that was read.
+    pub fn load_bare(&mut self, read: &RunRead, file: Key, index: u32) -> Result<Slice, Failure> {
+        let formats = &*self.driver.formats;
+        let stored = StoredRecord { kind: &formats.run, file, index, bytes: formats.bare_bytes(&formats.run.format) };
+        let slice = if read.window { Slice::WHOLE } else { read.slice };
+        self.load(&stored, slice, 0)?;
+        Ok(slice)
     }
 
     /// Reads a record of the draft head. Returns whether it is damaged. A block without it only drafts worse.
@@ -174,8 +144,7 @@ impl Reader<'_> {
     /// Reads a record of a disk's run. `layered` is the result for the model's pages, if the run is stored by layer.
     fn read_run(&mut self, read: &RunRead, layered: Option<Result<Slice, Failure>>) -> Read {
         let formats = &*self.driver.formats;
-        let bytes = read.location.record_bytes as usize - formats.head_bytes();
-        let slice = match layered.unwrap_or_else(|| self.load_in_any_format(read, bytes)) {
+        let slice = match layered.unwrap_or_else(|| self.load_from_any_run(read)) {
             Ok(slice) => slice,
             Err(Failure::Missing) => return self.explain_missing(&read.location.run),
             Err(failure) => return failure.into(),
@@ -189,20 +158,7 @@ impl Reader<'_> {
         if read.window && formats.window.is_some() {
             return if self.load_window().is_ok() { Read::Hit } else { Read::WindowLost };
         }
-        result_of(slice, formats.is_bare(bytes as u64))
-    }
-
-    /// A disk may have runs in the format of an earlier release. The format that this node writes is the likeliest.
-    fn load_in_any_format(&mut self, read: &RunRead, bytes: usize) -> Result<Slice, Failure> {
-        let mut first_failure = Failure::Missing;
-        for kind in self.driver.formats.models.iter().rev().filter(|kind| kind.format.allows(bytes as u64)) {
-            match self.load_model(&StoredRecord { kind, file: read.location.run, index: read.location.index, bytes }, read) {
-                Ok(slice) => return Ok(slice),
-                Err(failure) if matches!(first_failure, Failure::Missing) => first_failure = failure,
-                Err(_) => {}
-            }
-        }
-        Err(first_failure)
+        result_of(slice, formats.is_bare(formats.model_bytes(&read.location) as u64))
     }
 
     /// The result of a read whose run is on no working drive. An unmounted drive looks like that too.
@@ -220,34 +176,9 @@ impl Reader<'_> {
         Read::Lost(Box::new(drives[home].fault(FaultKind::Missing, &path, None)))
     }
 
-    /// Returns the size of the record.
-    fn load_plain(&mut self) -> Result<usize, Failure> {
-        let driver = self.driver;
-        for drive in driver.drives.working_for(&self.key.name) {
-            let directory = &driver.drives[drive];
-            for kind in &driver.formats.models {
-                let path = directory.file(kind, &self.key);
-                let result = directory.open_records(&path).and_then(|file| {
-                    let bytes = file.metadata()?.bytes;
-                    if !kind.format.allows(bytes) {
-                        // A disk's run has the name of its first record and an odd length. It is not damaged.
-                        let is_run = driver.config.medium == Medium::Disk && bytes % 2 == 1;
-                        return Err(if is_run { ErrorKind::NotFound } else { ErrorKind::UnexpectedEof }.into());
-                    }
-                    let stored = StoredRecord { kind, file: self.key, index: 0, bytes: bytes as usize };
-                    Ok(self.place(&*file, &stored, Slice::WHOLE, 0)?.then_some(stored.bytes))
-                });
-                match self.driver.judge(result, drive, &path) {
-                    Err(Failure::Missing) => {}
-                    result => return result,
-                }
-            }
-        }
-        Err(Failure::Missing)
-    }
-
     /// Verifies a slice of a record, and copies it through the gate as the block's pages from `first_page` on.
-    fn load(&mut self, stored: &StoredRecord, slice: Slice, first_page: u16) -> Result<(), Failure> {
+    /// Only a bare record can be read in several slices.
+    pub fn load(&mut self, stored: &StoredRecord, slice: Slice, first_page: u16) -> Result<(), Failure> {
         let drives = &self.driver.drives;
         let open_files = &self.driver.open_files;
         for drive in drives.working_for(&stored.file.name) {
@@ -269,7 +200,7 @@ impl Reader<'_> {
     }
 
     /// Reads from an open file, and returns whether the record is intact.
-    fn place(
+    pub fn place(
         &mut self,
         file: &(dyn crate::File + 'static),
         stored: &StoredRecord,
@@ -278,8 +209,7 @@ impl Reader<'_> {
     ) -> io::Result<bool> {
         let format = &stored.kind.format;
         let pages = slice.pages(format.layers());
-        let is_bare = stored.bytes < format.bytes();
-        let is_stored = |page: &u16| !is_bare || !self.driver.formats.is_window_page(*page);
+        let is_stored = |page: &u16| !self.driver.formats.is_window_page(*page);
         let offset = |page: u16| format.page((0..page).filter(is_stored).count() as u16).start;
         let end = if slice.is_last() { stored.bytes } else { offset(pages.end) };
         // Every slice needs the header, which has the checksums.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use millrace_core::tier::Done;
+use millrace_scheduler::tier::Done;
 use parking_lot::Mutex;
 
 use crate::FileSystem;

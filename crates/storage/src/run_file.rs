@@ -1,18 +1,17 @@
-//! Finds out which records the file of a run has (`millrace_core::tier::run`).
+//! Finds out which records the file of a run has (`millrace_scheduler::tier::run`).
 
 use std::io;
 
-use millrace_core::ids::BlockHash;
-use millrace_core::tier::Key;
-use millrace_core::tier::record::Format;
-use millrace_core::tier::run;
+use millrace_scheduler::tier::Key;
+use millrace_scheduler::tier::record::Format;
+use millrace_scheduler::tier::run;
+use millrace_types::ids::BlockHash;
 
 /// Fills a buffer from an offset of a file.
 type ReadAt<'a> = &'a dyn Fn(&mut [u8], u64) -> io::Result<()>;
 
 /// The records of a run's file. Their pages are not verified.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct RunContents {
     /// The hash of each record's block.
     pub hashes: Vec<BlockHash>,

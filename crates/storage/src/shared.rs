@@ -1,19 +1,19 @@
-//! The jobs of shared storage that concern its groups (`millrace_core::tier::shared`).
+//! The jobs of shared storage that concern its groups (`millrace_scheduler::tier::shared`).
 
 use std::io;
 use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
-use millrace_core::identity::Owner;
-use millrace_core::ids::BlockHash;
-use millrace_core::message::StorageFault;
-use millrace_core::tier::run::{RunPages, RunRead, RunWrite};
-use millrace_core::tier::shared::{Added, Files, Group, Plan, Search, window_file};
-use millrace_core::tier::{Done, Job, Key, Read};
+use millrace_scheduler::tier::run::{RunPages, RunRead, RunWrite};
+use millrace_scheduler::tier::shared::{Added, Files, Group, Plan, window_file};
+use millrace_scheduler::tier::{Done, Key, Probe, Read};
+use millrace_types::identity::Owner;
+use millrace_types::ids::BlockHash;
+use millrace_types::message::StorageFault;
 
 use crate::Driver;
-use crate::directory::{Directory, StoredRecord};
+use crate::directory::Directory;
 use crate::open_files::Lookups;
 use crate::read::{Failure, Reader, result_of};
 use crate::write::{WrittenRun, contents};
@@ -91,12 +91,9 @@ impl Driver {
         &self.drives[0]
     }
 
-    /// Executes a probe for a load that has so many leading blocks.
-    pub(crate) fn probe(&self, job: &Job, known_blocks: usize) -> Done {
-        let (Job::Probe(load, keys) | Job::ProbeHit(load, keys)) = job else { unreachable!("{job:?} is no probe") };
-        let windows = self.formats.windows.as_ref().filter(|_| matches!(job, Job::ProbeHit(..)));
-        let search = Search { keys, known_blocks, run_blocks: self.config.group_blocks.max(1), windows };
-        Done::Probed(*load, search.stored_blocks(&self.reader_view()) as u32)
+    pub(crate) fn probe(&self, probe: &Probe) -> Done {
+        let search = probe.search(self.config.group_blocks, self.formats.windows.as_ref());
+        Done::Probed(probe.load, search.stored_blocks(&self.reader_view()) as u32)
     }
 
     /// The positions of the blocks of each file that a write has to make.
@@ -109,7 +106,7 @@ impl Driver {
         }
         match self.group_of(write).plan(&files) {
             Plan::Singles(positions) => positions.into_iter().map(|at| at..at + 1).collect(),
-            _ => vec![all],
+            Plan::Run => vec![all],
         }
     }
 
@@ -198,8 +195,7 @@ impl Reader<'_> {
 
     fn read_in_run(&mut self, read: &RunRead, file: Key, index: u32) -> Read {
         let formats = &*self.driver.formats;
-        let stored = StoredRecord { kind: &formats.run, file, index, bytes: formats.bare_bytes(&formats.run.format) };
-        let slice = match self.load_model(&stored, read) {
+        let slice = match self.load_bare(read, file, index) {
             Ok(slice) => slice,
             Err(Failure::Damaged(fault)) => return self.give_up(file, &read.key, fault),
             Err(failure) => return failure.into(),

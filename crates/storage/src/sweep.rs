@@ -4,9 +4,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use millrace_core::message::Evict;
-use millrace_core::tier::shared::{self, window_file};
-use millrace_core::tier::{Cause, Deleted, Found, Key, Quotas, Step, Sweep, Usage, Want};
+use millrace_scheduler::tier::shared::{self, window_file};
+use millrace_scheduler::tier::{Found, Key, Quotas, Step, Sweep, Usage, Want};
+use millrace_types::message::Evict;
+use millrace_types::tier::{Cause, Deleted};
 
 use crate::directory::{Directory, RecordFiles, blocks_of, names, remove_blocks, shifted, stamp_us};
 use crate::file_system::{is_gone, unless_full};
@@ -110,7 +111,6 @@ impl Running {
                 usage.deleted = *deleted;
                 return Ok(Some(usage));
             }
-            other => unreachable!("{other:?} is no step of a sweep"),
         }
         Ok(None)
     }
@@ -130,7 +130,8 @@ impl Running {
                 let path = names::record_path(&self.models[model], key);
                 match directory.fs.metadata(&path) {
                     Ok(metadata) => {
-                        let found = Found::new(*key, metadata.bytes.max(1), stamp_us(metadata.modified, self.start));
+                        let found =
+                            Found { key: *key, bytes: metadata.bytes.max(1), stamp_us: stamp_us(metadata.modified, self.start) };
                         self.sweep.found(model as u32, &found);
                     }
                     Err(error) if is_gone(&error) => {}

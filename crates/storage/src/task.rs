@@ -1,9 +1,10 @@
 //! A job on its way through the driver.
 
-use millrace_core::ids::BlockHash;
-use millrace_core::tier::{Deleted, Done, Job, Medium, Read};
+use millrace_scheduler::tier::{Done, Job, Medium, Read};
+use millrace_types::ids::BlockHash;
+use millrace_types::tier::Deleted;
 
-use crate::plain::PlainWrite;
+use crate::plain::PlainWriter;
 use crate::sweep::Sweeper;
 use crate::write::{RunWriter, Stage};
 use crate::{Driver, Pool};
@@ -45,7 +46,7 @@ pub struct Task {
 pub(crate) enum Work {
     Read(Job),
     Update(Job),
-    Plain(Box<PlainWrite>),
+    Plain(Box<PlainWriter>),
     /// This task is given out twice: to write its files, and to rename them.
     Run(Box<RunWriter>),
     Sweep(Box<Sweeper>),
@@ -75,7 +76,7 @@ impl Task {
         let done = match &mut self.work {
             Work::Read(job) => Some(driver.read(job, pool)),
             Work::Update(job) => Some(driver.update(job)),
-            Work::Plain(write) => Some(write.store(driver)),
+            Work::Plain(writer) => Some(writer.store(driver)),
             Work::Run(writer) if writer.stage == Stage::Writing => return writer.write(driver, pool),
             Work::Run(writer) => writer.commit(driver),
             Work::Sweep(sweeper) => match sweeper.step(driver) {
@@ -108,7 +109,7 @@ impl Task {
     /// The block hash that names the file which a write makes or changes.
     pub(crate) fn written_file(&self) -> Option<BlockHash> {
         match &self.work {
-            Work::Plain(write) => Some(write.key.name),
+            Work::Plain(writer) => Some(writer.write.key.name),
             Work::Run(writer) => Some(crate::write::file_of(&writer.run).name),
             _ => None,
         }
@@ -120,7 +121,6 @@ fn may_hide_a_lost_mount(medium: Medium, done: &Done) -> bool {
     match done {
         Done::Touched(Err(_)) => true,
         Done::Opened(_) | Done::FilesClosed => false,
-        Done::Read(_, _, _, read) if read.is_intact() => false,
         Done::ReadBatch(_, reads) if reads.iter().all(Read::is_intact) => false,
         _ => matches!(medium, Medium::Shared),
     }

@@ -5,9 +5,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use millrace_core::planted::{TierBug, planted_tier};
-use millrace_core::tier::run::{self, Location, RunPages, RunWrite};
-use millrace_core::tier::{Done, Key, Medium};
+use millrace_scheduler::tier::run::{self, Location, RunPages, RunWrite};
+use millrace_scheduler::tier::{Done, Key, Medium};
+use millrace_types::planted::{Bug, planted};
 
 use crate::buffer::Buffer;
 use crate::directory::{Appender, Temporary};
@@ -204,7 +204,7 @@ impl RunWriter {
         let run = |wanted: Range<usize>| WrittenRun { blocks: wanted.len(), wanted, files: Vec::new() };
         let runs = match driver.config.medium {
             Medium::Shared => driver.missing_on_shared(&self.run).into_iter().map(run).collect(),
-            _ => vec![run(0..self.run.blocks.len())],
+            Medium::Disk => vec![run(0..self.run.blocks.len())],
         };
         let drive = driver.drives.working_for(&self.run.key.name)[0];
         // A run that was copied at once is small, and a repair is one record.
@@ -228,7 +228,7 @@ impl RunWriter {
             None => directory.begin_file(content.kind, self.serial * run::BLOCKS_MAX as u64 + first as u64)?,
         };
         if let Some(layered) = attempt.layered.as_mut().filter(|_| number == 0) {
-            let is_unchecked = planted_tier(TierBug::LastRowUnchecked) && layered.is_at_last_row(driver, &self.run);
+            let is_unchecked = planted(Bug::LastRowUnchecked) && layered.is_at_last_row(driver, &self.run);
             let is_whole = || is_unchecked || self.run.is_valid(written.blocks - 1);
             let is_done = is_whole() && layered.write_some((driver, pool), &self.run, (&mut appender, buffer))?;
             if !is_whole() {

@@ -14,7 +14,6 @@ const BUNDLED: [(&str, &str); 5] = [
 
 /// A GPU with an engine on it, as `millload timing fit` writes it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Device {
     /// For reports.
     pub name: String,
@@ -29,7 +28,6 @@ pub struct Device {
 /// The vendor's peak figures for one GPU.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct Datasheet {
     /// Device memory.
     pub memory_gib: f64,
@@ -45,7 +43,6 @@ pub struct Datasheet {
 
 impl Datasheet {
     /// The memory that the driver leaves to CUDA.
-    #[doc(hidden)]
     #[must_use]
     pub fn usable_bytes(&self) -> u64 {
         ((self.memory_gib * f64::from(1 << 30)) as u64).saturating_sub(millrace_checkpoint::gpu::DRIVER_BYTES)
@@ -58,7 +55,6 @@ macro_rules! coefficients {
         /// The fitted numbers of [`Shape::step_us`](crate::Shape::step_us). All are positive.
         #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
         #[serde(default, deny_unknown_fields)]
-        #[non_exhaustive]
         pub struct Coefficients {
             $($(#[$doc])* pub $name: f64,)*
         }

@@ -15,7 +15,6 @@ const LOG_MAX: f64 = 15.0;
 
 /// What a measurement covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Part {
     /// A whole step.
     Step,
@@ -41,7 +40,6 @@ impl Part {
 
 /// One measurement.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Sample {
     /// Of which model, on how many ranks.
     pub shape: Shape,
@@ -81,7 +79,6 @@ impl Sample {
 
 /// Absolute errors, as shares of the measured time: that of the step, or of a part of one layer.
 #[derive(Clone, Copy, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct Errors {
     /// Their mean.
     pub mean: f64,

@@ -2,10 +2,7 @@
 //!
 //! The mock engine sleeps for these times and the simulator advances its clock by them. `docs/sizing.md` has the formula and its
 //! measured error. The bundled devices describe vLLM and TensorRT-LLM, and say nothing about the speed of Millrace's CUDA backend.
-#![cfg_attr(test, allow(deprecated))]
 
-#[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
-mod compat;
 mod device;
 mod fit;
 mod mock;

@@ -6,12 +6,9 @@ use std::str::FromStr;
 use millrace_checkpoint::gpu::{Footprint, GpuWeights, Kernels, TowerNeeds, fullest_ranks};
 use millrace_checkpoint::hub::{self, Files};
 use millrace_checkpoint::spec::{Parallel, Weight};
-use millrace_checkpoint::{
-    Architecture, Attention, AttentionKind, Checkpoint, Extras, Grouped, Mlp, MlpKind, ModelConfig, ModelSpec, Norm, NormKind,
-    Positions, Rope, Scaling,
-};
+use millrace_checkpoint::{Attention, AttentionKind, Checkpoint, Grouped, Mlp, MlpKind, ModelConfig, ModelSpec};
 use millrace_types::device::KvOffload;
-use millrace_types::layout::{Dtype, KvCacheDtype, KvDtype, KvLayout, KvParts};
+use millrace_types::layout::{Dtype, KvDtype, KvLayout, KvParts};
 
 use crate::presets::PRESETS;
 use crate::{Datasheet, TimingError};
@@ -38,7 +35,6 @@ const CAPABILITY: i32 = 9;
 
 /// The format of a model's matrices on the device.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Precision {
     /// 16 bits.
     #[default]
@@ -61,7 +57,6 @@ impl FromStr for Precision {
 
 /// A model's structure, with the formats in which it runs.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Model {
     /// As the user gave it.
     pub name: String,
@@ -85,25 +80,23 @@ impl Model {
     ///
     /// # Errors
     /// It is none of these, or Millrace does not support the model.
-    pub fn open(name: &str, kv_dtype: impl Into<KvCacheDtype>, block_tokens: u16) -> Result<Self, TimingError> {
-        let kv_dtype = kv_dtype.into();
+    pub fn open(name: &str, kv_dtype: KvDtype, block_tokens: u16) -> Result<Self, TimingError> {
         let mut tower = None;
         let (spec, layout) = match KNOWN.iter().find(|known| known.names.iter().any(|known| same_name(known, name))) {
             Some(known) => {
                 let (layers, parts) = (known.layers as u16, KvParts::KeysValues);
-                (known.spec(), KvLayout { layers, parts, kv_heads: 8, head_dim: 128, block_tokens, dtype: KvDtype::Bf16 })
+                (known.spec(), KvLayout { layers, parts, kv_heads: 8, head_dim: 128, block_tokens, dtype: kv_dtype })
             }
             None => {
-                let mut checkpoint = checkpoint(name).map_err(|error| {
+                let checkpoint = checkpoint(name).map_err(|error| {
                     let known = [&KNOWN.map(|known| known.names[0])[..], &PRESETS.map(|(name, _)| name)].concat().join(", ");
                     TimingError(format!("model {name:?} is none of {known}, and cannot be opened: {error}"))
                 })?;
                 tower = TowerNeeds::of(&checkpoint, Dtype::Bf16);
-                let in_layout = checkpoint.cache_as(kv_dtype);
-                (checkpoint.spec(), checkpoint.kv_layout(in_layout, block_tokens))
+                (checkpoint.spec(), checkpoint.kv_layout(kv_dtype, block_tokens))
             }
         };
-        Ok(Self { name: name.to_owned(), spec, layout: layout.with_dtype(kv_dtype), weights: Precision::Bf16, tower })
+        Ok(Self { name: name.to_owned(), spec, layout, weights: Precision::Bf16, tower })
     }
 
     /// The same model with its matrices in another format.
@@ -116,7 +109,6 @@ impl Model {
     ///
     /// # Errors
     /// The model cannot be divided so.
-    #[doc(hidden)]
     pub fn footprint(&self, parallel: Parallel, has_head: bool) -> Result<Footprint, TimingError> {
         let ranks = fullest_ranks(&self.spec, parallel).map_err(|error| TimingError(error.to_string()))?;
         let dtype = if self.layout.dtype == KvDtype::F32 { Dtype::F32 } else { Dtype::Bf16 };
@@ -164,30 +156,20 @@ fn checkpoint(name: &str) -> Result<Checkpoint, Box<dyn std::error::Error>> {
 impl Known {
     fn spec(&self) -> ModelSpec {
         let kind = AttentionKind::Grouped(Grouped { kv_heads: 8, head_dim: 128, joined: false, norms: false });
-        let windows = vec![None; self.layers];
+        let mlp = Mlp::new(self.mlp, MlpKind::SwiGlu);
         let config = ModelConfig {
             name: self.names[0].into(),
-            architecture: Architecture::Llama,
             vocab_size: self.vocab,
-            hidden_size: self.hidden,
-            layers: self.layers,
-            norm: Norm { kind: NormKind::Rms, eps: 1e-5 },
-            positions: Positions::Rotary(Rope { theta: 5e5, scaling: Scaling::Plain }),
-            attention: Attention { heads: self.heads, kind, qkv_bias: false, output_bias: false, scale: 1.0, windows },
-            mlp: Mlp { width: self.mlp, kind: MlpKind::SwiGlu },
-            experts: None,
             max_positions: KNOWN_POSITIONS,
-            tie_word_embeddings: false,
-            bos: None,
-            eos: Vec::new(),
+            ..ModelConfig::dense(self.hidden, self.layers, Attention::new(self.heads, kind), mlp)
         };
-        ModelSpec::new(&config, &Extras::default())
+        ModelSpec::new(&config)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use millrace_checkpoint::spec::GpuStep;
+    use millrace_checkpoint::gpu::GpuLimits;
 
     use super::*;
     use crate::Device;
@@ -202,7 +184,7 @@ mod tests {
         assert_eq!(["llama8b", "Llama-3.1-70B", "llama-2-70b", "qwen32b"].map(tenths_of_billions), [80.0, 706.0, 690.0, 328.0]);
         assert_eq!(["qwen3-235b", "DeepSeek-V3.2"].map(tenths_of_billions), [2351.0, 6719.0]);
         assert_eq!(open("llama-8b").layout.block_bytes(), 16 * 131_072);
-        assert_eq!(Model::open("llama-8b", KvCacheDtype::Fp8, 16).unwrap().layout.block_bytes(), 8 * 131_072);
+        assert_eq!(Model::open("llama-8b", KvDtype::Fp8, 16).unwrap().layout.block_bytes(), 8 * 131_072);
     }
 
     #[test]
@@ -217,8 +199,11 @@ mod tests {
 
     #[test]
     fn a_model_fits_only_on_enough_gpus() {
-        let (gpu, step) = (Device::open("h100").unwrap().datasheet, GpuStep::new(2048, 256));
-        let blocks = |model: &Model, tensor| model.device_blocks(Parallel::new(tensor, 1, false), step, &gpu, 0.9);
+        let share_bytes = (Device::open("h100").unwrap().datasheet.usable_bytes() as f64 * 0.9) as u64;
+        let blocks = |model: &Model, tensor| {
+            let footprint = model.footprint(Parallel::new(tensor, 1, false), false);
+            footprint.map(|footprint| footprint.blocks(&GpuLimits::new(2048, 256), share_bytes))
+        };
         let large = open("llama-70b");
         assert_eq!(blocks(&large, 1), Ok(0));
         assert!((350_000..480_000).contains(&(blocks(&large, 4).unwrap() * 16)));

@@ -6,7 +6,7 @@ mod latent;
 
 pub use draft::DraftHead;
 use millrace_checkpoint::spec::{Cache, Layer, Mixer, Mlp};
-use millrace_types::layout::{KvCacheDtype, KvDtype};
+use millrace_types::layout::KvDtype;
 
 use self::experts::{Experts, Round};
 use self::latent::Latents;
@@ -121,7 +121,7 @@ impl Shape {
             data_ranks: 1.0,
             step_tokens: f64::INFINITY,
             fp8: model.weights == Precision::Fp8,
-            kv8: matches!(layout.cache_dtype(), KvCacheDtype::Fp8 | KvCacheDtype::Plain(KvDtype::Int8)),
+            kv8: matches!(layout.dtype, KvDtype::Fp8 | KvDtype::Int8),
             layers: 0.0,
             hidden: spec.hidden_size as f64,
             vocab: spec.vocab_size as f64,
@@ -137,8 +137,8 @@ impl Shape {
                 if let Mixer::Attention(attention) = &layer.mixer { attention.head_dim } else { spec.attention.query_dim };
             let pair_flops = 4.0 * (spec.attention.heads * query_dim) as f64 / ranks;
             shape.add_layer(layer);
-            if !shape.latents.add_layer(layer, ranks, layout.cache_dtype()) {
-                shape.add_caches(&spec.layers[spec.kv_source(index)].caches, pair_flops, layout.cache_dtype());
+            if !shape.latents.add_layer(layer, ranks, layout.dtype) {
+                shape.add_caches(&spec.layers[spec.kv_source(index)].caches, pair_flops, layout.dtype);
             }
         }
         shape.dense_parameters += shape.latents.copied_parameters * (1.0 - ranks.recip());
@@ -181,7 +181,7 @@ impl Shape {
     }
 
     /// Queries meet the entries of the first cache.
-    fn add_caches(&mut self, caches: &[Cache], pair_flops: f64, dtype: KvCacheDtype) {
+    fn add_caches(&mut self, caches: &[Cache], pair_flops: f64, dtype: KvDtype) {
         for (index, cache) in caches.iter().enumerate() {
             let Some(entries) = cache.entries() else {
                 self.state_bytes += cache.block_bytes(1, dtype) as f64 / self.ranks;
@@ -344,7 +344,7 @@ mod tests {
     }
 
     fn deepseek() -> Shape {
-        Shape::new(&Model::open("deepseek-v3.2", KvCacheDtype::Fp8, 64).unwrap().with_weights(Precision::Fp8), 1)
+        Shape::new(&Model::open("deepseek-v3.2", KvDtype::Fp8, 64).unwrap().with_weights(Precision::Fp8), 1)
     }
 
     #[test]

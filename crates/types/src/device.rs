@@ -11,7 +11,6 @@ use crate::ids::{AttemptId, Slot};
 
 /// Blocks that a sequence will read in a later step.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Prefetch {
     /// Whose they are.
     pub attempt: AttemptId,
@@ -29,7 +28,6 @@ impl Prefetch {
 
 /// The one budget from which a device's blocks and their sliding windows come, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct DeviceMemory {
     /// All of it.
     pub total_bytes: usize,
@@ -46,7 +44,6 @@ impl DeviceMemory {
     pub const SEQUENCE_STATES: usize = 2;
 
     /// The blocks of the longest sequence that it holds, if that keeps the windows of its last `kept` blocks.
-    #[doc(hidden)]
     #[must_use]
     pub fn longest_blocks(&self, kept: usize) -> usize {
         let whole = self.total_bytes.checked_div(self.block_bytes + self.window_bytes).unwrap_or(usize::MAX);
@@ -62,7 +59,6 @@ impl DeviceMemory {
 /// The blocks that do not fit are *streamed*: each layer's pages are uploaded during the layer before, to a staging area that holds
 /// two layers of them.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct KvOffload {
     /// Blocks that the device holds, the staging area included.
     pub blocks: u32,
@@ -127,7 +123,6 @@ impl KvOffload {
 
 /// The state of an engine's device pool.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct DeviceReport {
     /// Blocks that the device holds at most with all their pages.
     pub blocks: u32,

@@ -121,3 +121,13 @@ impl ReplicaId {
         Self(self.0 % Self::STRIDE)
     }
 }
+
+/// Tells two links to the same peer apart; never given twice in a process.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct LinkNo(pub u64);
+
+/// Adds a block to a digest or takes it out; the node and the index compute their digests with it.
+#[must_use]
+pub const fn toggle(digest: u128, block: &BlockHash) -> u128 {
+    digest ^ u128::from_le_bytes(block.0)
+}

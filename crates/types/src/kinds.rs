@@ -1,7 +1,7 @@
 //! Encodes each variant of an enum as its own rkyv archive, identified by a [`Tag`].
 //!
 //! rkyv finds an archive's root from the size of its type, so the archive of a whole enum changes when a larger variant is added.
-//! The archive of one kind depends only on that kind's fields. A released row of a [`kinds!`](crate::kinds!) table never changes,
+//! The archive of one kind depends only on that kind's fields. A stored row of a [`kinds!`](crate::kinds!) table never changes,
 //! nor does any type inside it: add a kind, or a revision of one. `crates/types/PROTOCOL.md` lists the steps.
 
 use rkyv::api::high::{HighDeserializer, HighSerializer, HighValidator};
@@ -11,11 +11,8 @@ use rkyv::ser::allocator::ArenaHandle;
 pub use rkyv::util::AlignedVec;
 use rkyv::{Archive, Deserialize, Place, Serialize};
 
-use crate::version::Version;
-
 /// Identifies the layout of an archive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub struct Tag {
     /// The kind's number, never reused.
     pub kind: u16,
@@ -46,7 +43,6 @@ impl Tag {
 
 /// Why an archive cannot be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum KindError {
     /// This build has no such kind or revision.
     #[error("unknown kind {} revision {}; a newer release may have written it", .0.kind, .0.revision)]
@@ -56,24 +52,10 @@ pub enum KindError {
     Malformed(Tag),
 }
 
-/// A kind cannot be written yet, because a reader may not know it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("this needs protocol version {needed}, but version {active} is in use; finish the upgrade first")]
-#[non_exhaustive]
-pub struct TooNew {
-    /// The version that introduced the kind.
-    pub needed: u8,
-    /// The version of the link or cluster.
-    pub active: Version,
-}
-
 /// An enum whose variants are archived separately. Implement it with [`kinds!`](crate::kinds!).
 pub trait Kinds: Sized {
     /// The tags in this enum's table.
     const TAGS: &[Tag];
-
-    /// The protocol version that introduced this value's kind and revision.
-    fn since(&self) -> u8;
 
     /// Appends this value's archive to `out`, whose length must be a multiple of 16.
     fn write(&self, out: &mut AlignedVec) -> Tag;
@@ -83,19 +65,10 @@ pub trait Kinds: Sized {
     /// # Errors
     /// [`KindError`].
     fn read(tag: Tag, archive: &AlignedVec) -> Result<Self, KindError>;
-
-    /// Checks that every reader at version `active` knows this value's kind.
-    ///
-    /// # Errors
-    /// [`TooNew`].
-    fn allowed_at(&self, active: Version) -> Result<(), TooNew> {
-        let needed = self.since();
-        if needed > active.number() { Err(TooNew { needed, active }) } else { Ok(()) }
-    }
 }
 
 /// Implements [`Kinds`] from a table with one row for each kind and revision:
-/// `KIND rev REVISION since VERSION: (archived fields, in order) => { variant }`.
+/// `KIND rev REVISION: (archived fields, in order) => { variant }`.
 ///
 /// `Outer extends Variant` passes all other tags on to the enum inside `Outer::Variant`.
 /// After `by Codec;`, a row names a variant with one field, which the functions `Codec::write` and `Codec::read` archive.
@@ -103,23 +76,14 @@ pub trait Kinds: Sized {
 macro_rules! kinds {
     (
         $name:ident $(extends $base:ident)?;
-        $($kind:literal rev $revision:literal since $since:literal: ($($field:ident),*) => { $($variant:tt)+ })+
-        $(by $codec:ident; $($own_kind:literal rev $own_revision:literal since $own_since:literal: $own:ident)+)?
+        $($kind:literal rev $revision:literal: ($($field:ident),*) => { $($variant:tt)+ })+
+        $(by $codec:ident; $($own_kind:literal rev $own_revision:literal: $own:ident)+)?
     ) => {
         impl $crate::kinds::Kinds for $name {
             const TAGS: &[$crate::kinds::Tag] = &[
                 $($crate::kinds::Tag::new($kind, $revision),)+
                 $($($crate::kinds::Tag::new($own_kind, $own_revision),)+)?
             ];
-
-            #[allow(unused_variables, reason = "each pattern binds its fields")]
-            fn since(&self) -> u8 {
-                match self {
-                    $($($variant)+ => $since,)+
-                    $($(Self::$own(_) => $own_since,)+)?
-                    $(Self::$base(base) => $crate::kinds::Kinds::since(base),)?
-                }
-            }
 
             fn write(&self, out: &mut $crate::kinds::AlignedVec) -> $crate::kinds::Tag {
                 match self {
@@ -149,7 +113,6 @@ macro_rules! kinds {
 }
 
 /// A borrowed field that archives exactly as the owned one does.
-#[doc(hidden)]
 pub struct Field<'a, T>(pub &'a T);
 
 impl<T: Archive> Archive for Field<'_, T> {
@@ -167,7 +130,6 @@ impl<T: Serialize<S>, S: Fallible + ?Sized> Serialize<S> for Field<'_, T> {
     }
 }
 
-#[doc(hidden)]
 pub fn write_fields<T>(fields: &T, out: &mut AlignedVec)
 where
     T: for<'a> Serialize<HighSerializer<AlignedVec, ArenaHandle<'a>, Error>>,
@@ -175,7 +137,6 @@ where
     *out = rkyv::api::high::to_bytes_in(fields, core::mem::take(out)).expect("values are far below rkyv's limit of 2 GiB");
 }
 
-#[doc(hidden)]
 pub fn read_fields<T>(tag: Tag, archive: &AlignedVec) -> Result<T, KindError>
 where
     T: Archive,

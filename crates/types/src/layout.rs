@@ -1,11 +1,12 @@
 //! The shape of cached KV, which two nodes compare before they exchange a byte of it.
 
-mod cache_dtype;
+mod stored;
+#[cfg(test)]
+mod stored_tests;
 mod windows;
 
 use core::str::FromStr;
 
-pub use cache_dtype::KvCacheDtype;
 use rkyv::{Archive, Deserialize, Serialize};
 pub use windows::Windows;
 
@@ -46,7 +47,7 @@ impl FromStr for Dtype {
 pub const INT8_GROUP: usize = 32;
 
 /// Element type of cached keys and values.
-#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum KvDtype {
     /// 32-bit IEEE float, little-endian.
     F32,
@@ -55,6 +56,8 @@ pub enum KvDtype {
     /// Signed bytes; behind those of a vector stands a bfloat16 for each [`INT8_GROUP`] of them (the last group may be shorter), by which
     /// they are multiplied.
     Int8,
+    /// E4M3 without a scale, as vLLM's `fp8` is by default; magnitudes above 448 saturate. Only GPUs keep it.
+    Fp8,
 }
 
 impl KvDtype {
@@ -65,6 +68,7 @@ impl KvDtype {
             Self::F32 => "f32",
             Self::Bf16 => "bf16",
             Self::Int8 => "int8",
+            Self::Fp8 => "fp8",
         }
     }
 
@@ -75,6 +79,7 @@ impl KvDtype {
             Self::F32 => 4 * numbers,
             Self::Bf16 => 2 * numbers,
             Self::Int8 => numbers + 2 * numbers.div_ceil(INT8_GROUP),
+            Self::Fp8 => numbers,
         }
     }
 }
@@ -93,8 +98,8 @@ impl FromStr for KvDtype {
     type Err = UnknownType;
 
     fn from_str(word: &str) -> Result<Self, UnknownType> {
-        let all = [Self::F32, Self::Bf16, Self::Int8];
-        all.into_iter().find(|dtype| dtype.as_str() == word).ok_or(UnknownType("bf16, int8 or f32"))
+        let all = [Self::F32, Self::Bf16, Self::Int8, Self::Fp8];
+        all.into_iter().find(|dtype| dtype.as_str() == word).ok_or(UnknownType("bf16, int8, fp8 or f32"))
     }
 }
 
@@ -121,7 +126,7 @@ impl KvParts {
 
 /// How a node keeps KV. One *cell* is the KV of one block in one layer, contiguous,
 /// `[parts (K, V or the latent), kv_heads, block_tokens]` of vectors of `head_dim` numbers; a block is `layers` cells.
-#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct KvLayout {
     /// Decoder layers.
     pub layers: u16,
@@ -129,7 +134,7 @@ pub struct KvLayout {
     pub parts: KvParts,
     /// Key/value heads (fewer than query heads with GQA; one with a latent).
     pub kv_heads: u16,
-    /// Elements of one cached vector. With FP8 its top bit is set as well; [`Self::vector_len`] has only the number.
+    /// Elements of one cached vector, fewer than 2^15.
     pub head_dim: u16,
     /// Tokens of one block. A model with recurrent layers may need a size that is no power of two.
     pub block_tokens: u16,
@@ -153,7 +158,7 @@ impl KvLayout {
     /// Bytes of one cached vector: one run, whatever its type needs beside the numbers included, so that a vector's bytes depend on it alone.
     #[must_use]
     pub const fn vector_bytes(&self) -> usize {
-        self.cache_dtype().vector_bytes(self.vector_len() as usize)
+        self.dtype.vector_bytes(self.head_dim as usize)
     }
 
     /// Bytes of one block, all layers.
@@ -175,9 +180,9 @@ impl KvLayout {
             (self.layers != other.layers, "layers"),
             (self.parts != other.parts, "parts"),
             (self.kv_heads != other.kv_heads, "kv_heads"),
-            (self.vector_len() != other.vector_len(), "head_dim"),
+            (self.head_dim != other.head_dim, "head_dim"),
             (self.block_tokens != other.block_tokens, "block_tokens"),
-            (self.cache_dtype() != other.cache_dtype(), "kv_dtype"),
+            (self.dtype != other.dtype, "kv_dtype"),
         ]
         .into_iter()
         .find_map(|(differs, name)| differs.then_some(name))
@@ -186,20 +191,11 @@ impl KvLayout {
 
 /// The pages that a draft head adds to each block, after the model's. They are no part of the layout or the fingerprint.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct HeadPages {
     /// Tells the heads of one model apart.
     pub id: [u8; 16],
     /// How many.
     pub count: u16,
-}
-
-impl HeadPages {
-    /// See the fields.
-    #[must_use]
-    pub const fn new(id: [u8; 16], count: u16) -> Self {
-        Self { id, count }
-    }
 }
 
 #[cfg(test)]
@@ -213,17 +209,19 @@ mod tests {
         let block = |dtype, head_dim| layout(dtype, head_dim).block_bytes();
         assert_eq!([KvDtype::F32, KvDtype::Bf16].map(|dtype| block(dtype, 64)), [3 * 2 * 2 * 16 * 256, 3 * 2 * 2 * 16 * 128]);
         assert_eq!([64, 80, 10].map(|dim| block(KvDtype::Int8, dim)), [68, 86, 12].map(|vector| 3 * 2 * 2 * 16 * vector));
+        assert_eq!(2 * block(KvDtype::Fp8, 64), block(KvDtype::Bf16, 64));
     }
 
     #[test]
     fn a_type_is_known_by_its_word_and_told_from_others() {
         let layout = |dtype| KvLayout { layers: 1, parts: KvParts::Latent, kv_heads: 1, head_dim: 8, block_tokens: 16, dtype };
-        for dtype in [KvDtype::F32, KvDtype::Bf16, KvDtype::Int8] {
+        for dtype in [KvDtype::F32, KvDtype::Bf16, KvDtype::Int8, KvDtype::Fp8] {
             assert_eq!(dtype.as_str().parse(), Ok(dtype));
             let differs = layout(dtype).differs(&layout(KvDtype::Int8));
             assert_eq!(differs, (dtype != KvDtype::Int8).then_some("kv_dtype"));
         }
         assert_eq!([Dtype::Bf16, Dtype::F32].map(|dtype| dtype.as_str().parse()), [Ok(Dtype::Bf16), Ok(Dtype::F32)]);
         assert!("int8".parse::<Dtype>().is_err() && "q8_0".parse::<KvDtype>().is_err());
+        assert!("fp8_e5m2".parse::<KvDtype>().is_err());
     }
 }

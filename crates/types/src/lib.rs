@@ -1,13 +1,14 @@
 //! `millrace-types` is what all other crates agree on: ids, block hashes, the KV layout, messages and the engine's contract.
 //!
 //! It holds no policy, so a change to the scheduler or the router does not recompile the model, the checkpoint reader or the
-//! transport. `millrace-core` re-exports it.
+//! transport.
 #![no_std]
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(deprecated))]
 
 extern crate alloc;
 
+pub mod address;
 pub mod device;
 pub mod engine;
 pub mod identity;
@@ -18,16 +19,9 @@ pub mod limits;
 pub mod message;
 pub mod planted;
 pub mod sampling;
-mod search;
+pub mod search;
+pub mod slo;
 pub mod speculate;
 pub mod tier;
 pub mod top;
 pub mod transfer;
-pub mod version;
-
-/// Shared with `millrace-core` only, and not released.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::message::work::{StepCurve, StepShape, pairs};
-    pub use crate::search::largest;
-}

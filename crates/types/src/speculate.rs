@@ -17,7 +17,6 @@ pub const DRAFT_POSITIONS_MAX: usize = 63;
 
 /// How far an engine may be asked to speculate. The default is not at all.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Speculation {
     /// Draft tokens of one sequence in a step.
     pub tokens_max: usize,
@@ -33,7 +32,6 @@ pub struct Speculation {
 
 /// How the scheduler uses drafts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct DraftPolicy {
     /// Every draft has [`Speculation::tokens_max`] tokens, as far as the step has rows, whether or not that pays.
     pub is_fixed: bool,
@@ -62,7 +60,6 @@ impl Speculation {
 
 /// What became of the draft token at an output token's position.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct DraftOutcome {
     /// Its index in the draft.
     pub position: u8,
@@ -92,7 +89,6 @@ impl DraftOutcome {
 
 /// What a node has speculated since it started, or for one request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct SpeculationStats {
     /// Drafts verified: at most one for each sequence and step.
     pub drafts: u64,

@@ -1,8 +1,7 @@
-//! What nodes report about deleted KV records. The storage policy is in `millrace-core`.
+//! What nodes report about deleted KV records. The storage policy is in `millrace-scheduler`.
 
 /// Why a record is deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Cause {
     /// The tier, the tenant's quota or the file system is full.
     Space,
@@ -28,7 +27,6 @@ impl Deleted {
         [("space", self.0[0]), ("orphan", self.0[1]), ("operator", self.0[2])]
     }
 
-    #[doc(hidden)]
     pub fn add(&mut self, other: &Self) {
         self.0.iter_mut().zip(other.0).for_each(|(own, other)| *own += other);
     }

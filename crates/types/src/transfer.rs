@@ -1,4 +1,4 @@
-//! The shape of a KV transfer. Its state machines are in `millrace-core`.
+//! The shape of a KV transfer. Its state machines are in `millrace-scheduler`.
 
 mod skip;
 

@@ -20,8 +20,6 @@ pub use self::cascade::{RowSums, SharedPart, shared_part};
 use self::numbers::{Pairs, Round};
 use self::row::Row;
 use crate::buffer::Line;
-#[allow(deprecated)]
-pub use crate::compat::merge_parts;
 use crate::element::Element;
 use crate::isa::Isa;
 use crate::lanes::{Kernel, LANES, Simd, run};
@@ -83,7 +81,6 @@ impl DecodeShape {
     }
 
     /// The blocks of the part that has this block. They depend on nothing else, so a token's bits do not depend on its batch.
-    #[doc(hidden)]
     #[must_use]
     pub fn part_of(&self, block: usize) -> Range<usize> {
         let growth = 1 << (block / self.part_blocks() / PARTS_PER_DOUBLING).clamp(1, PART_GROWTH_MAX).ilog2();

@@ -1,4 +1,4 @@
-//! `millrace-simd` is the CPU kernels and their thread pool. `millrace-kernels` re-exports it.
+//! `millrace-simd` is the CPU kernels and their thread pool.
 //!
 //! Every kernel has one body, which is compiled for each instruction set and chosen at run time ([`isa::Isa`]). That takes
 //! minutes, so this crate holds nothing else and depends on no other crate of the workspace.
@@ -6,8 +6,6 @@
 pub mod attention;
 mod buffer;
 pub mod chunk;
-#[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
-mod compat;
 pub mod convert;
 pub mod delta;
 pub mod element;
@@ -24,7 +22,6 @@ pub mod matrix;
 mod multiply;
 pub mod numa;
 pub mod peak;
-#[doc(hidden)]
 pub mod piece;
 pub mod product;
 pub mod rope;

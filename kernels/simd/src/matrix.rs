@@ -11,8 +11,8 @@ mod lut;
 mod pack;
 
 use half::f16;
+use millrace_ggml::GgmlType;
 
-pub use self::blocks::BlockFormat;
 pub use self::grouped::GroupedSource;
 use self::grouped::{FP4, FP8, Groups, INT4, NVFP4, Panel};
 use self::integer::{IQ4_NL, IQ4_XS, IntegerPanel, LUT4, Q4_0, Q4_1, Q4_K, Q5_0, Q5_1, Q5_K, Q6_K, Q8_0};
@@ -59,9 +59,9 @@ impl Format {
         match self {
             Self::F32 => 4 * BLOCK,
             Self::Bf16 | Self::Int16 => 2 * BLOCK,
-            Self::Q8_0 => 2 + BLOCK,
-            Self::Q4_0 => 2 + BLOCK / 2,
-            Self::Q4_1 => 4 + BLOCK / 2,
+            Self::Q8_0 => GgmlType::Q8_0.block().1,
+            Self::Q4_0 => GgmlType::Q4_0.block().1,
+            Self::Q4_1 => GgmlType::Q4_1.block().1,
         }
     }
 
@@ -138,7 +138,8 @@ pub(crate) enum Encoding {
     /// As its format says.
     Plain,
     Grouped(Groups),
-    Blocks(BlockFormat),
+    /// One of the types that [`Packer::pack_blocks`] takes.
+    Blocks(GgmlType),
     Lut(lut::Lut),
 }
 
@@ -245,7 +246,7 @@ impl Part {
     /// Up to 32 numbers of one row.
     fn block(&self, panel: usize, step: usize, lane: usize, out: &mut [f32]) {
         match self.encoding {
-            Encoding::Blocks(format) => return format.block(self, (panel, step, lane), out),
+            Encoding::Blocks(dtype) => return blocks::block(dtype, self, (panel, step, lane), out),
             Encoding::Lut(_) => return IntegerPanel::<LUT4>::dequantise(self, (panel, step, lane), out),
             Encoding::Plain | Encoding::Grouped(_) => (),
         }
@@ -281,13 +282,14 @@ impl Part {
     #[inline(always)]
     pub(crate) fn unpack<S: Simd>(&self, s: S, panel: usize, out: &mut impl Unpacked) {
         match &self.encoding {
-            Encoding::Blocks(BlockFormat::Q5_0) => return IntegerPanel::<Q5_0>::unpack(s, self, panel, out),
-            Encoding::Blocks(BlockFormat::Q5_1) => return IntegerPanel::<Q5_1>::unpack(s, self, panel, out),
-            Encoding::Blocks(BlockFormat::Q4_K) => return IntegerPanel::<Q4_K>::unpack(s, self, panel, out),
-            Encoding::Blocks(BlockFormat::Q5_K) => return IntegerPanel::<Q5_K>::unpack(s, self, panel, out),
-            Encoding::Blocks(BlockFormat::Q6_K) => return IntegerPanel::<Q6_K>::unpack(s, self, panel, out),
-            Encoding::Blocks(BlockFormat::IQ4_NL) => return IntegerPanel::<IQ4_NL>::unpack(s, self, panel, out),
-            Encoding::Blocks(BlockFormat::IQ4_XS) => return IntegerPanel::<IQ4_XS>::unpack(s, self, panel, out),
+            Encoding::Blocks(GgmlType::Q5_0) => return IntegerPanel::<Q5_0>::unpack(s, self, panel, out),
+            Encoding::Blocks(GgmlType::Q5_1) => return IntegerPanel::<Q5_1>::unpack(s, self, panel, out),
+            Encoding::Blocks(GgmlType::Q4_K) => return IntegerPanel::<Q4_K>::unpack(s, self, panel, out),
+            Encoding::Blocks(GgmlType::Q5_K) => return IntegerPanel::<Q5_K>::unpack(s, self, panel, out),
+            Encoding::Blocks(GgmlType::Q6_K) => return IntegerPanel::<Q6_K>::unpack(s, self, panel, out),
+            Encoding::Blocks(GgmlType::IQ4_NL) => return IntegerPanel::<IQ4_NL>::unpack(s, self, panel, out),
+            Encoding::Blocks(GgmlType::IQ4_XS) => return IntegerPanel::<IQ4_XS>::unpack(s, self, panel, out),
+            Encoding::Blocks(_) => unreachable!("no other type is packed"),
             Encoding::Lut(_) => return IntegerPanel::<LUT4>::unpack(s, self, panel, out),
             Encoding::Plain | Encoding::Grouped(_) => (),
         }

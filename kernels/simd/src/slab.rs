@@ -10,7 +10,6 @@ pub struct Place(*const u8);
 
 impl Place {
     /// For the slab, which knows a cell's address without its lock.
-    #[doc(hidden)]
     #[must_use]
     pub const fn at(address: *const u8) -> Self {
         Self(address)

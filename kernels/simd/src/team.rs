@@ -81,7 +81,6 @@ pub struct Team {
 
 /// The work that a [`Team`] was given to divide. Few items in a section leave cores idle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct SectionCounts {
     /// Parallel sections.
     pub sections: usize,
@@ -276,7 +275,6 @@ fn wait(done: impl Fn() -> bool) -> bool {
 }
 
 /// Spins until `done`, for at most `limit`. Returns whether it is done.
-#[doc(hidden)]
 pub fn spin(limit: Duration, done: impl Fn() -> bool) -> bool {
     let begin = Instant::now();
     loop {

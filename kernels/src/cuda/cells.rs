@@ -2,7 +2,7 @@
 
 use std::ops::Deref;
 
-use crate::attention::DecodeShape;
+use millrace_simd::attention::DecodeShape;
 
 /// The shape of attention, whose `element` is the type of activations, and how its keys and values are kept.
 #[derive(Clone, Copy, Debug, PartialEq)]

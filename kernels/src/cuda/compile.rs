@@ -138,7 +138,8 @@ mod tests {
         use super::super::*;
         use crate::cuda::sparse::Module;
         use crate::cuda::{CellShape, DeltaShape, open_library, ops_text, text};
-        use crate::{DecodeShape, Element};
+        use millrace_simd::attention::DecodeShape;
+        use millrace_simd::element::Element;
 
         /// Four registers, which stay in the L1 cache.
         const SPILLED_BYTES_MAX: usize = 16;

@@ -8,7 +8,7 @@ use super::compile::load_module;
 use super::gpu::{GpuError, OnDevice, doing, open_context};
 use super::stream::Compute;
 use super::text::{THREADS, common};
-use crate::element::Element;
+use millrace_simd::element::Element;
 
 /// Numbers of a segment: its first token in the step, its tokens, the slot that takes its state or -1, the slot that has the state
 /// before it or -1, and the position after it.
@@ -19,7 +19,6 @@ const WARP: usize = 32;
 
 /// The shape of a layer.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct DeltaShape {
     /// Key heads and value heads.
     pub heads: [usize; 2],
@@ -90,7 +89,6 @@ impl DeltaShape {
 
 /// One layer over the tokens of a step. Every field that its shape has must be set.
 #[derive(Clone, Copy, Debug, Default)]
-#[non_exhaustive]
 pub struct DeltaCall {
     /// How many tokens.
     pub tokens: usize,

@@ -50,7 +50,6 @@ impl TorchTensor {
 
 /// Causal attention of the last tokens of one sequence, or of [several](Self::packed). Only the last dimension of each input must be contiguous.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct FlashCall {
     /// `[1, tokens, heads, head_dim]`.
     pub queries: TorchTensor,
@@ -91,7 +90,6 @@ impl FlashCall {
 /// The operator threw an exception. The C interface does not return its text.
 #[derive(Debug, thiserror::Error)]
 #[error("flash attention failed; LibTorch wrote the cause to standard error")]
-#[non_exhaustive]
 pub struct FlashError;
 
 /// The operator.

@@ -36,8 +36,8 @@ use super::cells::CellShape;
 use super::compile::load_module;
 use super::stream::Compute;
 use super::text::{CONTEXT_NUMBERS, SPAN_NUMBERS, THREADS, attend_grid, attention_kernel};
-use crate::attention::DecodeShape;
 use crate::slab::{CELL_ALIGN, KvSlab, SeizedCell, SharedCell};
+use millrace_simd::attention::DecodeShape;
 
 /// Blocks of threads that spill: enough to fill the bus, few enough to leave the multiprocessors to the next layer.
 const SPILL_BLOCKS: usize = 16;
@@ -169,7 +169,6 @@ pub struct Singles {
 
 /// What a model does to attention scores beside scaling them.
 #[derive(Clone, Copy, Debug, Default)]
-#[non_exhaustive]
 pub struct Scores {
     /// `[heads]`: a score without a value that joins each head's softmax.
     pub sinks: Option<OnDevice<f32>>,
@@ -500,7 +499,6 @@ impl Functions {
 ///
 /// # Errors
 /// [`GpuError`] when there is no driver, or no such device.
-#[doc(hidden)]
 pub fn device_pci_address(ordinal: usize) -> Result<String, GpuError> {
     use cudarc::driver::sys::CUdevice_attribute as Attribute;
     let number = |attribute| device_attribute(ordinal, attribute);
@@ -514,7 +512,6 @@ pub fn device_pci_address(ordinal: usize) -> Result<String, GpuError> {
 ///
 /// # Errors
 /// [`GpuError`] when there is no driver, or no such device.
-#[doc(hidden)]
 pub fn device_is_integrated(ordinal: usize) -> Result<bool, GpuError> {
     Ok(device_attribute(ordinal, cudarc::driver::sys::CUdevice_attribute::CU_DEVICE_ATTRIBUTE_INTEGRATED)? != 0)
 }

@@ -13,7 +13,6 @@ mod library;
 mod long_call;
 mod ops;
 mod quantized;
-#[doc(hidden)]
 pub mod sparse;
 mod stream;
 mod text;
@@ -22,7 +21,6 @@ pub use cells::CellShape;
 pub use compile::machine_code;
 pub use delta_net::{DeltaCall, DeltaKernels, DeltaShape, SEGMENT_NUMBERS};
 pub use flash::{Flash, FlashCall, FlashError, TorchTensor};
-#[doc(hidden)]
 pub use gpu::MappedRows;
 pub use gpu::{
     CellRun, Gpu, GpuError, Landing, LayerBlock, OnDevice, Pool, Scores, Shard, ShardLayer, Singles, Split, Staging, WindowPool,
@@ -31,9 +29,7 @@ pub use gpu::{
 pub use library::{
     LibraryError, driver_version, leave_cudnn_attention, libtorch_version, open_library, open_nvrtc, runtime_version,
 };
-#[doc(hidden)]
 pub use long_call::is_in_long_call;
-#[doc(hidden)]
 pub use ops::SoftplusRouter;
 pub use ops::{
     AddNorm, Addend, EditRow, EditedRows, ExpertMatvec, GateKind, GatedActivation, LatentNorm, LatentRope, Ops, SampleRow,

@@ -12,13 +12,12 @@ use cudarc::driver::{CudaFunction, LaunchConfig, PushKernelArg, sys};
 pub use self::fused::{AddNorm, Addend, GateKind, GatedActivation};
 pub use self::latent::{LatentNorm, LatentRope};
 pub use self::logits::{EditRow, EditedRows};
-#[doc(hidden)]
 pub use self::route::SoftplusRouter;
 use super::compile::load_module;
 use super::gpu::{GpuError, OnDevice, doing, open_context};
 use super::stream::Compute;
 use super::text::{SAMPLE_THREADS, THREADS, VECTOR_BYTES, ops_text};
-use crate::element::Element;
+use millrace_simd::element::Element;
 
 /// Threads that compute one output of `expert_matvec`.
 const WARP: usize = 32;
@@ -38,7 +37,6 @@ pub struct Ops {
 
 /// How one row of logits is sampled.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct SampleRow {
     /// Its index in the logits.
     pub row: u32,
@@ -74,7 +72,6 @@ impl SampleRow {
 
 /// Rows that are each multiplied by one expert's matrix. Activations and weights are of the element type of [`Ops`], as bytes.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct ExpertMatvec {
     /// `[rows, inputs]`.
     pub x: OnDevice<u8>,

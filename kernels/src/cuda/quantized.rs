@@ -6,12 +6,13 @@
 use std::ops::Range;
 
 use cudarc::driver::{CudaFunction, DeviceRepr, LaunchConfig, PushKernelArg};
+use millrace_ggml::GgmlType;
 
 use super::compile::load_module;
 use super::gpu::{GpuError, OnDevice, doing, open_context};
 use super::stream::Compute;
 use super::text::{THREADS, common};
-use crate::element::Element;
+use millrace_simd::element::Element;
 
 const WARP: usize = 32;
 /// Rows of activations that a warp of `packed_matvec` takes.
@@ -21,8 +22,6 @@ const DEQUANTIZE_BLOCKS_MAX: usize = 8192;
 
 /// How the bytes of a packed matrix are read. The first four have rows of codes, low nibble first, and rows of scales.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-#[allow(non_camel_case_types, missing_docs, reason = "the others are GGUF's blocks, by their names there")]
 pub enum PackedFormat {
     /// E4M3. A scale is an f32.
     Fp8,
@@ -32,16 +31,8 @@ pub enum PackedFormat {
     Mxfp4,
     /// E2M1. A row's scales are an f32, then an E4M3 for each group, padded to four bytes.
     Nvfp4,
-    Q8_0,
-    Q4_0,
-    Q4_1,
-    Q5_0,
-    Q5_1,
-    Q4_K,
-    Q5_K,
-    Q6_K,
-    IQ4_NL,
-    IQ4_XS,
+    /// GGUF's blocks of 4 to 8 bits, other than MXFP4.
+    Ggml(GgmlType),
     /// Blocks of 256 codes into a table, as `kernels/simd/src/matrix/lut.rs` describes them. A row's scales are that table.
     Lut4,
 }
@@ -55,17 +46,30 @@ impl PackedFormat {
         match self {
             Self::Fp8 => (8, 8),
             Self::Int4 | Self::Mxfp4 | Self::Nvfp4 => (8, 4),
-            Self::Q8_0 => (32, 34),
-            Self::Q4_0 => (32, 18),
-            Self::Q4_1 => (32, 20),
-            Self::Q5_0 => (32, 22),
-            Self::Q5_1 => (32, 24),
-            Self::Q4_K => (256, 144),
-            Self::Q5_K => (256, 176),
-            Self::Q6_K => (256, 210),
-            Self::IQ4_NL => (32, 18),
-            Self::IQ4_XS => (256, 136),
+            Self::Ggml(dtype) => dtype.block(),
             Self::Lut4 => (256, 168),
+        }
+    }
+
+    /// Its value in `Format` of `quantized.cu`.
+    fn number(self) -> usize {
+        match self {
+            Self::Fp8 => 0,
+            Self::Int4 => 1,
+            Self::Mxfp4 => 2,
+            Self::Nvfp4 => 3,
+            Self::Ggml(GgmlType::Q8_0) => 4,
+            Self::Ggml(GgmlType::Q4_0) => 5,
+            Self::Ggml(GgmlType::Q4_1) => 6,
+            Self::Ggml(GgmlType::Q5_0) => 7,
+            Self::Ggml(GgmlType::Q5_1) => 8,
+            Self::Ggml(GgmlType::Q4_K) => 9,
+            Self::Ggml(GgmlType::Q5_K) => 10,
+            Self::Ggml(GgmlType::Q6_K) => 11,
+            Self::Ggml(GgmlType::IQ4_NL) => 12,
+            Self::Ggml(GgmlType::IQ4_XS) => 13,
+            Self::Lut4 => 14,
+            Self::Ggml(other) => unreachable!("no kernel reads blocks of {other:?}"),
         }
     }
 
@@ -84,7 +88,6 @@ impl PackedFormat {
 
 /// A quantised matrix on the device, or those of several experts one after another.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct PackedMatrix {
     /// Of `codes` and `scales`.
     pub format: PackedFormat,
@@ -133,14 +136,13 @@ impl PackedMatrix {
         let (code_bytes, scale_bytes) = (columns / numbers * bytes, format.scale_bytes(groups));
         let codes = self.codes.at_least("bytes of codes", matrices * outputs * code_bytes)?;
         let scales = self.scales.at_least("bytes of scales", matrices * outputs * scale_bytes)?;
-        let numbers = [format as usize, outputs, columns, code_bytes, scale_bytes, group_columns].map(|number| number as u32);
+        let numbers = [format.number(), outputs, columns, code_bytes, scale_bytes, group_columns].map(|number| number as u32);
         Ok(PackedArgument { addresses: [codes, scales, table], numbers })
     }
 }
 
 /// Which rows of a packed matrix, counted through all experts.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub enum PackedRows {
     /// Neighbours.
     Range(Range<usize>),

@@ -23,7 +23,7 @@ use super::compile::load_module;
 use super::gpu::{GpuError, doing, open_context};
 use super::stream::Compute;
 use super::text::{THREADS, VECTOR_BYTES};
-use crate::element::Element;
+use millrace_simd::element::Element;
 
 /// Neighbouring tokens of a prompt that share one load of their index keys.
 const SHARING_TOKENS: usize = 32;

@@ -34,7 +34,6 @@ impl Deref for Compute {
 
 /// A device has one stream for each. None of them waits for the default stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum StreamUse {
     /// The engine's steps, graph launches included.
     Steps,

@@ -1,7 +1,7 @@
 //! The text of the kernels for one shape, and the numbers that whoever launches them must know. Says nothing of devices.
 
-use crate::attention::DecodeShape;
-use crate::element::Element;
+use millrace_simd::attention::DecodeShape;
+use millrace_simd::element::Element;
 
 /// Threads of a block, in every kernel but the sampler.
 pub const THREADS: usize = 128;

@@ -10,8 +10,9 @@ use std::sync::Arc;
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use rustix::mm::{Advice, madvise};
 
-use super::{CELL_ALIGN, CellMut, CellRef};
-use crate::piece::Piece;
+use super::{CELL_ALIGN, CellMut};
+use millrace_simd::piece::Piece;
+use millrace_simd::slab::CellRef;
 
 pub(super) struct Pages {
     piece: Arc<Piece>,

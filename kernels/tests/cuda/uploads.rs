@@ -1,8 +1,9 @@
 //! A device pool that is smaller than the host's, on streams that run only what somebody waits for: an order that no event states does not hold.
 
 use libloading::os::unix::Library;
+use millrace_kernels::KvSlab;
 use millrace_kernels::cuda::{CellRun, Gpu, GpuError, LayerBlock, Pool, ShardLayer};
-use millrace_kernels::{DecodeShape, KvSlab};
+use millrace_simd::attention::DecodeShape;
 
 use super::{LAYERS, SHAPE, on, room};
 

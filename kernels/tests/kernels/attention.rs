@@ -2,7 +2,11 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
-use millrace_kernels::{AttentionError, CellRef, DecodeShape, Element, Isa, KvSlab, RowPart, merge_parts, paged_part};
+use millrace_kernels::KvSlab;
+use millrace_simd::attention::{AttentionError, DecodeShape, RowPart, merge_with_sinks, paged_part};
+use millrace_simd::element::Element;
+use millrace_simd::isa::Isa;
+use millrace_simd::slab::CellRef;
 
 use crate::support::{Noise, shape, slab};
 
@@ -32,7 +36,7 @@ fn case(shape: DecodeShape, context: usize, noise: &mut Noise) -> Case {
 fn attend(isa: Isa, shape: &DecodeShape, query: &[f32], cells: &[CellRef<'_>], context: usize) -> Result<Vec<f32>, AttentionError> {
     let (mut part, mut out) = (vec![0.0; shape.part_numbers()], vec![0.0; shape.heads * shape.value_dim()]);
     paged_part(isa, shape, &RowPart { query, cells, context: 0..context, ahead: &[] }, &mut part)?;
-    merge_parts(isa, shape, &part, &mut out)?;
+    merge_with_sinks(isa, shape, &part, None, &mut out)?;
     Ok(out)
 }
 
@@ -123,10 +127,10 @@ fn parts_of_a_context_make_the_whole() {
                     let query = &case.query;
                     paged_part(isa, &case.shape, &RowPart { query, cells, context: 0..tokens, ahead: &ahead }, part).unwrap();
                 }
-                merge_parts(isa, &case.shape, &parts, &mut out).unwrap();
+                merge_with_sinks(isa, &case.shape, &parts, None, &mut out).unwrap();
                 case.holds(isa, 0, &out);
-                assert!(merge_parts(isa, &case.shape, &parts[1..], &mut out).is_err());
-                assert!(merge_parts(isa, &case.shape, &[], &mut out).is_err());
+                assert!(merge_with_sinks(isa, &case.shape, &parts[1..], None, &mut out).is_err());
+                assert!(merge_with_sinks(isa, &case.shape, &[], None, &mut out).is_err());
             }
         }
     }
@@ -158,7 +162,7 @@ fn a_window_may_begin_anywhere() {
                 let (mut part, mut out) = (vec![0.0; case.shape.part_numbers()], vec![0.0; heads * head_dim]);
                 let row = RowPart { query: &case.query, cells: &cells, context: first..60, ahead: &[] };
                 paged_part(isa, &case.shape, &row, &mut part).unwrap();
-                merge_parts(isa, &case.shape, &part, &mut out).unwrap();
+                merge_with_sinks(isa, &case.shape, &part, None, &mut out).unwrap();
                 case.holds(isa, first, &out);
             }
         }

@@ -2,8 +2,10 @@
 
 use std::ops::Range;
 
-use millrace_kernels::attention::{HeadRange, Heads, SharedPart, paged_part_of_heads, shared_part};
-use millrace_kernels::{AttentionError, DecodeShape, Element, Isa, RowPart};
+use millrace_simd::attention::{AttentionError, DecodeShape, RowPart};
+use millrace_simd::attention::{HeadRange, Heads, SharedPart, paged_part_of_heads, shared_part};
+use millrace_simd::element::Element;
+use millrace_simd::isa::Isa;
 
 use crate::support::{Noise, shape, slab};
 

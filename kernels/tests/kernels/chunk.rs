@@ -3,8 +3,12 @@
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
 use half::bf16;
-use millrace_kernels::attention::merge_with_sinks;
-use millrace_kernels::{AttentionError, Chunk, ChunkAttention, DecodeShape, Element, Isa, RowPart, Team, paged_part};
+use millrace_simd::attention::merge_with_sinks;
+use millrace_simd::attention::{AttentionError, DecodeShape, RowPart, paged_part};
+use millrace_simd::chunk::{Chunk, ChunkAttention};
+use millrace_simd::element::Element;
+use millrace_simd::isa::Isa;
+use millrace_simd::team::Team;
 
 use crate::support::{Noise, shape, slab};
 
@@ -112,10 +116,10 @@ fn a_new_chunk_sees_nothing_of_the_last() {
     for isa in Isa::available() {
         let [mut fresh, mut used] = [vec![0.0; 37 * 144], vec![0.0; 37 * 144]];
         let mut attention = ChunkAttention::default();
-        attention.attend((&team, isa), &shape, &chunk(37), &|block| short.read(block, 0), &mut fresh).unwrap();
+        attention.attend_with_sinks((&team, isa), &shape, (&chunk(37), None), &|block| short.read(block, 0), &mut fresh).unwrap();
         let mut all = vec![0.0; 200 * 144];
-        attention.attend((&team, isa), &shape, &chunk(200), &|block| long.read(block, 0), &mut all).unwrap();
-        attention.attend((&team, isa), &shape, &chunk(37), &|block| short.read(block, 0), &mut used).unwrap();
+        attention.attend_with_sinks((&team, isa), &shape, (&chunk(200), None), &|block| long.read(block, 0), &mut all).unwrap();
+        attention.attend_with_sinks((&team, isa), &shape, (&chunk(37), None), &|block| short.read(block, 0), &mut used).unwrap();
         assert!(fresh.iter().zip(&used).all(|(a, b)| a.to_bits() == b.to_bits()), "{isa:?}");
     }
 }
@@ -132,7 +136,9 @@ fn a_chunk_has_the_same_bits_on_any_number_of_threads() {
         let chunk = Chunk { queries: &queries, stride: 384, start: 80, tokens: 70, window };
         let attended = |threads| {
             let (mut attention, mut out) = (ChunkAttention::default(), vec![f32::NAN; 70 * 384]);
-            attention.attend((&Team::new(threads), isa), &shape, &chunk, &|block| slab.read(block, 0), &mut out).unwrap();
+            attention
+                .attend_with_sinks((&Team::new(threads), isa), &shape, (&chunk, None), &|block| slab.read(block, 0), &mut out)
+                .unwrap();
             out
         };
         let alone = attended(1);
@@ -150,7 +156,13 @@ fn arguments_that_do_not_fit_are_refused() {
     let queries = vec![0.0; 128];
     let ask = |shape: DecodeShape, chunk: Chunk<'_>, out: usize| {
         let cell = |block| slab.read(block, 0);
-        ChunkAttention::default().attend((&Team::new(1), Isa::best()), &shape, &chunk, &cell, &mut vec![0.0; out])
+        ChunkAttention::default().attend_with_sinks(
+            (&Team::new(1), Isa::best()),
+            &shape,
+            (&chunk, None),
+            &cell,
+            &mut vec![0.0; out],
+        )
     };
     let chunk = Chunk { queries: &queries, stride: 64, start: 0, tokens: 2, window: None };
     assert_eq!(ask(good, chunk, 128), Ok(()));

@@ -17,7 +17,8 @@ use millrace_kernels::cuda::{
     CellShape, DeltaShape, THREADS, attend_grid, attention_kernel, can_attend, machine_code, open_library, ops_text, part_tokens,
     parts, text,
 };
-use millrace_kernels::{DecodeShape, Element};
+use millrace_simd::attention::DecodeShape;
+use millrace_simd::element::Element;
 
 /// Numbers in [-1, 1) from a counter.
 struct Noise(u64);

@@ -1,7 +1,10 @@
 //! Matmuls with group-quantised weights against sums in f64 of what the formats define.
 
 use half::f16;
-use millrace_kernels::{Format, GroupedSource, Into, Isa, Matrix, Norm, Packer, Precision, Products, Source};
+use millrace_simd::Norm;
+use millrace_simd::isa::Isa;
+use millrace_simd::matrix::{Format, GroupedSource, Matrix, Packer, Source};
+use millrace_simd::product::{Into, Precision, Products};
 
 const EXACT: Precision = Precision { exact: true, bytes_rows_max: 0 };
 const BYTES: Precision = Precision { exact: false, bytes_rows_max: usize::MAX };

@@ -1,6 +1,6 @@
 //! Instruction set coverage. Kernel tests run on each set that the CPU has, so only a CPU with all of them tests every kernel.
 
-use millrace_kernels::Isa;
+use millrace_simd::isa::Isa;
 
 #[cfg(not(target_arch = "aarch64"))]
 const ALL: [Isa; 6] = [Isa::Portable, Isa::Avx2, Isa::Avx2Dot, Isa::Avx512, Isa::Avx512Dot, Isa::Amx];

@@ -1,7 +1,6 @@
 //! Integration tests of `millrace-kernels`. `../gpu.rs` is a separate executable because it loads a mock CUDA driver and a mock
 //! NVRTC into its process.
 #![allow(clippy::unwrap_used, reason = "tests")]
-#![allow(deprecated)]
 
 mod attention;
 mod cascade;

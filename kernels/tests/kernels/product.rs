@@ -3,7 +3,10 @@
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
 use half::{bf16, f16};
-use millrace_kernels::{Format, Into, Isa, Matmul, Matrix, Norm, Packer, Precision, Products, Source};
+use millrace_simd::Norm;
+use millrace_simd::isa::Isa;
+use millrace_simd::matrix::{Format, Matrix, Packer, Source};
+use millrace_simd::product::{Into, Matmul, Precision, Products};
 
 const FORMATS: [Format; 6] = [Format::F32, Format::Bf16, Format::Int16, Format::Q8_0, Format::Q4_0, Format::Q4_1];
 const EXACT: Precision = Precision { exact: true, bytes_rows_max: 0 };
@@ -300,7 +303,7 @@ fn norm_sum_and_swiglu_on_the_way() {
                 let (mut plain, mut added, mut gated) =
                     (vec![0.0; count * 2 * half], vec![1.5; count * 2 * half], vec![0.0; count * half]);
                 let mut normed = x.clone();
-                millrace_kernels::elementwise::norm(isa, norm, &mut normed);
+                millrace_simd::elementwise::norm(isa, norm, &mut normed);
                 products.multiply(&normed, None, &matrix, Into::Set(&mut plain));
                 products.multiply(&x, Some(norm), &matrix, Into::Add(&mut added));
                 assert!(plain.iter().zip(&added).all(|(a, b)| a + 1.5 == *b), "{isa:?} {precision:?}");

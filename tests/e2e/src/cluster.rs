@@ -5,9 +5,10 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-pub use coordinator::ctl::cluster::{Member, Status};
-use coordinator::ctl::cluster_file::ClusterFile;
-pub use coordinator::ctl::nodes::Node;
+use millctl::cluster_file::ClusterFile;
+use millrace_admin::members::Member;
+use millrace_admin::nodes::Node;
+use millrace_admin::status::Status;
 use serde_json::Value;
 
 use crate::launch::{Launch, Process, tail};

@@ -8,8 +8,6 @@
 
 pub mod asked;
 pub mod cluster;
-#[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
-mod compat;
 pub mod golden;
 pub mod http;
 pub mod launch;
@@ -23,9 +21,6 @@ pub mod turns;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-
-#[allow(deprecated)]
-pub use compat::{blocking_turn, turn};
 
 /// Longest wait for anything: a hang is a failure, a slow machine is none.
 pub const WAIT_MAX: Duration = Duration::from_secs(120);

@@ -6,16 +6,16 @@ use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::Duration;
 
-use coordinator::ctl::ask::Asker;
-use coordinator::ctl::cluster_file::{ClusterFile, NodeEntry};
-use coordinator::ctl::front::Gateway;
-use millrace_core::message::Role;
-use serde_json::json;
+use millctl::ask::Asker;
+use millctl::cluster_file::{ClusterFile, NodeEntry};
+use millrace_admin::status::Status;
+use millrace_proxy::Gateway;
+use millrace_types::message::Role;
 use tokio::process::Command;
 use tokio::sync::{broadcast, watch};
 use tokio::time::timeout;
 
-use crate::cluster::{self, Status};
+use crate::cluster::{self};
 use crate::launch::{Launch, Process};
 use crate::process::{self, address, binary, home};
 use crate::relay::{Listens, Relays};
@@ -252,7 +252,7 @@ impl Parts {
     /// # Errors
     /// Nobody answers.
     pub async fn status_json(&mut self) -> Result<serde_json::Value, String> {
-        let query = json!({"q": "status"});
+        let query = millrace_admin::Request::Status;
         match timeout(self.answer_wait, self.asker.ask(&query)).await {
             Ok(Ok(status)) => {
                 self.answer_wait = FIRST_ANSWER_WAIT;

@@ -10,8 +10,6 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
-#[allow(deprecated)]
-pub use crate::compat::led;
 use crate::launch::Launch;
 use crate::{WAIT_MAX, eventually};
 

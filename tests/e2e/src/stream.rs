@@ -144,7 +144,6 @@ impl Events {
 }
 
 /// Whether an event only says that the stream lives. A completion's is known only if the request asks for token ids.
-#[doc(hidden)]
 #[must_use]
 pub fn is_keep_alive(chunk: &Value) -> bool {
     let choice = &chunk["choices"][0];
@@ -154,7 +153,7 @@ pub fn is_keep_alive(chunk: &Value) -> bool {
 }
 
 fn parse(event: &str) -> Result<Option<Event>, String> {
-    // An upgrade's older gateways write comments.
+    // Clients of server-sent events skip a block that has only comments.
     if event.lines().all(|line| line.starts_with(':') || line.is_empty()) {
         return Ok(None);
     }

@@ -4,10 +4,11 @@ use std::fmt::Display;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use coordinator::ctl::cluster_file::{ClusterFile, CoordinatorEntry, VERSION};
-use coordinator::ctl::front::{self, Gateway};
-use millrace_core::message::Role;
-use millrace_node::pki::Authority;
+use millctl::cluster_file::{ClusterFile, CoordinatorEntry, VERSION};
+use millrace_net::pki::Authority;
+use millrace_proxy as front;
+use millrace_proxy::Gateway;
+use millrace_types::message::Role;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::sync::watch;

@@ -5,7 +5,6 @@
 //! promises, `run` holds one target to its promises, `corpus` keeps the inputs that once broke one. An input depends on the seed and its
 //! number alone, so that any run can be repeated; there is no feedback from coverage, because that takes a nightly compiler
 //! (`tests/README.md`). A target is a function from bytes, to which such an engine could be put as well.
-#![allow(deprecated)]
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "a test may stop at what it did not expect"))]
 
 pub mod corpus;

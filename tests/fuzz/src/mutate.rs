@@ -1,6 +1,6 @@
 //! Spoils bytes: flips, numbers at the edge of their range, pieces taken out, doubled, moved, or put in from another example.
 
-use millrace_core::sampling::mix;
+use millrace_types::sampling::mix;
 
 /// Changes of one input at most, on top of the first.
 const CHANGES_MAX: usize = 7;

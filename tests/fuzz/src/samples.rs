@@ -1,15 +1,14 @@
 //! One valid example of each message, command and answer. A test reads the enums' source and names what is missing here.
 
-use millrace_core::cluster::{
+use millrace_cluster::cluster::{
     Answer, ApiKeyDigest, Checksum, Cluster, Command, DeltaVerdict, DigestVerdict, Entry, Eviction, Limits, LimitsChange, Member,
     MemberChange, NodeState, PolicyCommand, ReplicaInfo, SnapshotVerdict, TenantSetting,
 };
-use millrace_core::identity::{Owner, TenantKey};
-use millrace_core::ids::{AttemptId, BlockHash, Epoch, Generation, NodeId, ReplicaId, RequestId};
-use millrace_core::layout::{KvDtype, KvLayout, KvParts};
-use millrace_core::message::*;
-use millrace_core::sampling::Sampling;
-use millrace_core::version::Version;
+use millrace_types::identity::{Owner, TenantKey};
+use millrace_types::ids::{AttemptId, BlockHash, Epoch, Generation, NodeId, ReplicaId, RequestId};
+use millrace_types::layout::{KvDtype, KvLayout, KvParts};
+use millrace_types::message::*;
+use millrace_types::sampling::Sampling;
 
 pub fn attempt() -> AttemptId {
     AttemptId { request: RequestId(0x1234 << 64), attempt: 1 }
@@ -63,12 +62,12 @@ fn digest() -> CacheDigest {
     CacheDigest { node: NodeId(1), epoch: Epoch(1), seq: 4, blocks: 3, digest: 77 }
 }
 
-fn report(result: CacheResult) -> Message {
-    Message::CacheReport(CacheReport { id: 3, node: NodeId(1), epoch: Epoch(1), result })
+fn report(result: CacheResult) -> Frame {
+    Frame::CacheReport(CacheReport { id: 3, node: NodeId(1), epoch: Epoch(1), result })
 }
 
-fn order(task: CacheTask) -> Message {
-    Message::CacheOrder(CacheOrder { id: 3, epoch: Epoch(1), task })
+fn order(task: CacheTask) -> Frame {
+    Frame::CacheOrder(CacheOrder { id: 3, epoch: Epoch(1), task })
 }
 
 fn token() -> TokenOut {
@@ -76,31 +75,35 @@ fn token() -> TokenOut {
     TokenOut { attempt: attempt(), index: 1, token: 2, logprob: -0.5, prefill, finish: Some(Finish::Stop) }
 }
 
-/// At least one of each message.
-pub fn messages() -> Vec<Message> {
+/// At least one of each frame, and each option set in one of them.
+pub fn frames() -> Vec<Frame> {
+    [plain_frames(), tier_frames().into(), frames_with_options()].concat()
+}
+
+fn plain_frames() -> Vec<Frame> {
     let (attempt, epoch, node, detail) = (attempt(), Epoch(1), NodeId(1), String::from("because of something"));
     let hello = Hello { cluster: "fuzz".into(), name: "prefill-1".into(), instance: 1 << 100, node, epoch, model: Some(model()) };
     let generation = Generation(3);
     let mut all = vec![
-        Message::Hello(hello),
-        Message::Refuse("model: layers differs".into()),
-        Message::Raft(vec![7; 90]),
-        Message::Forward { id: 4, command: vec![2; 40] },
-        Message::Forwarded { id: 4, result: Ok(vec![2; 20]) },
-        Message::Forwarded { id: 4, result: Err(detail.clone()) },
-        Message::Join(join("prefill-1", Role::Prefill)),
-        Message::Joined { node, epoch },
-        Message::JoinRefused { reason: detail.clone(), retry: true },
-        Message::Heartbeat { node, epoch, load: load() },
-        Message::Delta(delta()),
-        Message::DeltaApplied { epoch, seq: 5 },
-        Message::WantSnapshot { epoch },
-        Message::Snapshot(page()),
-        Message::Assign(ticket()),
-        Message::Cancel(attempt),
-        Message::Token(token()),
-        Message::Failed(AttemptFailed { attempt, kind: FailKind::Engine, detail: detail.clone() }),
-        Message::Handover(HandoverStats {
+        Frame::Hello(hello),
+        Frame::Refuse("model: layers differs".into()),
+        Frame::Raft(vec![7; 90]),
+        Frame::Forward { id: 4, command: vec![2; 40] },
+        Frame::Forwarded { id: 4, result: Ok(vec![2; 20]) },
+        Frame::Forwarded { id: 4, result: Err(detail.clone()) },
+        Frame::Join(join("prefill-1", Role::Prefill)),
+        Frame::Joined { node, epoch },
+        Frame::JoinRefused { reason: detail.clone(), retry: true },
+        Frame::Heartbeat { node, epoch, load: load() },
+        Frame::Delta(delta()),
+        Frame::DeltaApplied { epoch, seq: 5 },
+        Frame::WantSnapshot { epoch },
+        Frame::Snapshot(page()),
+        Frame::Assignment(Assignment::new(ticket())),
+        Frame::Cancel(attempt),
+        Frame::ScoredToken(ScoredToken::new(token())),
+        Frame::Failed(AttemptFailed { attempt, kind: FailKind::Engine, detail: detail.clone() }),
+        Frame::Handover(HandoverStats {
             attempt,
             node: "d".into(),
             bytes: 9,
@@ -109,26 +112,27 @@ pub fn messages() -> Vec<Message> {
             transfer_us: 5,
             exposed_us: 1,
         }),
-        Message::Open(Open { ticket: ticket() }),
-        Message::Granted(Granted { attempt, have_blocks: 1, generation, credit_bytes: 1 << 20 }),
-        Message::Declined { attempt, kind: FailKind::NoRoom, detail: detail.clone() },
-        Message::Credit { attempt, bytes: 1 << 21 },
-        Message::Fin(Fin { attempt, generation, cells: 12, digest_sum: 99, first_token: 5, finished: false }),
-        Message::Received { attempt },
-        Message::Resume { attempt, generation },
-        Message::Resumed(Resumed { attempt, generation, credit_bytes: 1 << 20, stands: vec![7, 0, u64::MAX] }),
-        Message::Lanes { port: 7302 },
-        Message::Abort { attempt, kind: FailKind::PeerLost, detail: detail.clone() },
-        Message::Leave { node, epoch },
-        Message::Drain { node, epoch },
-        Message::Query { id: 1, json: r#"{"q":"status"}"#.into() },
-        Message::Answer { id: 1, result: Ok("{}".into()) },
-        Message::CacheDigest(digest()),
-        Message::Ping,
-        Message::Log(1 << 90),
-        Message::NotNow(detail.clone()),
-        Message::NoMember(detail),
-        Message::Replicas(vec![ReplicaAddress { replica: ReplicaId(1), address: "127.0.0.1:7000".into() }; 3]),
+        Frame::OpenTransfer(OpenTransfer::new(Assignment::new(ticket()))),
+        Frame::Granted(Granted { attempt, have_blocks: 1, generation, credit_bytes: 1 << 20 }),
+        Frame::Declined { attempt, kind: FailKind::NoRoom, detail: detail.clone() },
+        Frame::Credit { attempt, bytes: 1 << 21 },
+        Frame::Fin(Fin { attempt, generation, cells: 12, digest_sum: 99, first_token: 5, finished: false }),
+        Frame::Received { attempt },
+        Frame::Resume { attempt, generation },
+        Frame::Resumed(Resumed { attempt, generation, credit_bytes: 1 << 20, stands: vec![7, 0, u64::MAX] }),
+        Frame::Lanes { port: 7302 },
+        Frame::Abort { attempt, kind: FailKind::PeerLost, detail: detail.clone() },
+        Frame::Leave { node, epoch },
+        Frame::Drain { node, epoch },
+        Frame::Query { id: 1, json: r#"{"q":"status"}"#.into() },
+        Frame::Answer { id: 1, result: Ok("{}".into()) },
+        Frame::CacheDigest(digest()),
+        Frame::Ping,
+        Frame::Revoked(9, vec!["decode-1".into()]),
+        Frame::Log(1 << 90),
+        Frame::NotNow(detail.clone()),
+        Frame::NoMember(detail),
+        Frame::Replicas(vec![ReplicaAddress { replica: ReplicaId(1), address: "127.0.0.1:7000".into() }; 3]),
     ];
     all.extend([
         order(CacheTask::Pin { version: 2, names: vec![block(1), block(2)] }),
@@ -190,21 +194,19 @@ pub fn commands() -> Vec<Command> {
     ]
 }
 
-/// One of each kind that protocol 4 adds, with every option set.
-pub fn current_frames() -> Vec<Frame> {
-    let released = frames();
-    let [Frame::Assign(ticket, options), token, ..] = &released[..] else { panic!("the order of the samples") };
+fn frames_with_options() -> Vec<Frame> {
+    let (ticket, token) = (&ticket(), &scored_token());
     let mut assignment = Assignment::new(ticket.clone());
-    (assignment.options, assignment.priority) = (options.clone(), -3);
+    (assignment.options, assignment.priority) = (options(), -3);
     let (mut open, mut fetch) = (OpenTransfer::new(assignment.clone()), FetchRequest::new(Fetch::default()));
     (open.window_from, fetch.window_from, fetch.by_layer) = (1, 2, true);
     let tagged =
-        [Frame::Assignment(assignment), Frame::OpenTransfer(open), Frame::FetchRequest(fetch), token.clone().into_current()];
-    let (mut details, mut ranks) = (millrace_core::message::NodeDetails::default(), millrace_core::message::Ranks::default());
+        [Frame::Assignment(assignment), Frame::OpenTransfer(open), Frame::FetchRequest(fetch), Frame::ScoredToken(token.clone())];
+    let (mut details, mut ranks) = (millrace_types::message::NodeDetails::default(), millrace_types::message::Ranks::default());
     (ranks.tensor, ranks.pipeline, ranks.expert, ranks.hosts) = (8, 3, true, 6);
     details.ranks = Some(ranks);
-    let report = millrace_core::message::RoleReport::new(Role::Prefill, 64);
-    let roles = [Frame::RoleReport(report), Frame::RoleChange(millrace_core::message::RoleChange::new(Role::Decode, &report))];
+    let report = millrace_types::message::RoleReport::new(Role::Prefill, 64);
+    let roles = [Frame::RoleReport(report), Frame::ReportWork];
     let others = [Frame::Indexing, Frame::Indexed(Epoch(3), 9), Frame::NodeDetails(details)];
 
     // A chain of so many arrays overflows the stack of an unoptimised build.
@@ -249,101 +251,87 @@ fn weights_frames() -> [Frame; 5] {
 }
 
 fn deadline_frames(ticket: &Ticket) -> [Frame; 3] {
-    let (mut assignment, mut work) = (Assignment::new(ticket.clone()), millrace_core::message::Work::default());
+    let (mut assignment, mut work) = (Assignment::new(ticket.clone()), millrace_types::message::Work::default());
     (assignment.step_target_us, assignment.ttft_slo_us, assignment.waited_us, assignment.short_answer_tokens) = (1, 2, 3, 4);
-    (work.times, work.sequences, work.backlog_us) = (millrace_core::message::StepTimes::linear(7_000, 100, 25), 5, 6);
+    (work.times, work.sequences, work.backlog_us) = (millrace_types::message::StepTimes::linear(7_000, 100, 25), 5, 6);
     [Frame::Assignment(assignment), Frame::Work(work, vec![ticket.attempt]), Frame::FirstToken(ticket.attempt)]
 }
 
-fn drain_frames(ticket: &Ticket) -> [Frame; 6] {
-    use millrace_core::message::{CacheUse, SessionRank, SessionReport, SessionTurn, Successor};
+fn drain_frames(ticket: &Ticket) -> [Frame; 5] {
+    use millrace_types::message::{CacheUse, SessionRank, SessionReport, SessionTurn, Successor};
     let owner = ticket.tenant_key.owner();
     let last = BlockHash([1; 16]);
     let session = (SessionReport::new(owner, SessionTurn::default(), Some(2)), SessionRank::default());
     let peer = Peer { node: NodeId(3), epoch: Epoch(4), name: "decode-1".into(), address: "127.0.0.1:9".into() };
     let mut assignment = Assignment::new(ticket.clone());
     assignment.expected_blocks = Some(5);
-    let mut cache = CacheUse::default();
-    cache.takes_histories = true;
-    cache.drain = Some(Default::default());
-    cache.traffic = Some(Default::default());
+    let cache = CacheUse { drain: Some(Default::default()), traffic: Some(Default::default()), ..Default::default() };
 
     [
         Frame::Assignment(assignment),
         Frame::CacheUse(cache),
         Frame::Successors(vec![Successor::new(Source::new(peer, Role::Decode))]),
-        Frame::AdaptersRemoved(vec![millrace_core::message::AdapterDigest([7; 32])]),
         Frame::HistoryOffer(Offer::new(owner, vec![last], 6), Some(session)),
         Frame::HistoryTaken(last, true),
     ]
 }
 
-fn sharing_frames(ticket: &Ticket) -> [Frame; 3] {
-    use millrace_core::message::{NodeReservation, QueueReport, Reservation, TenantUse, WorkDetails};
+fn sharing_frames(ticket: &Ticket) -> [Frame; 2] {
+    use millrace_types::message::{NodeReservation, QueueReport, Reservation, TenantUse, WorkDetails};
     let owner = ticket.tenant_key.owner();
-    let mut reservation = Reservation::default();
-    reservation.request = ticket.attempt.request;
-    reservation.owner = owner;
-    reservation.priority = -1;
-    reservation.blocks = 2;
-    reservation.needs_step_time = true;
-    let mut used = TenantUse::default();
-    used.owner = owner;
-    used.charged_us = -3;
-    used.is_waiting = true;
-    used.one_shot_tokens = 4;
+    let reservation = Reservation {
+        request: ticket.attempt.request,
+        owner,
+        priority: -1,
+        blocks: 2,
+        needs_step_time: true,
+        ..Default::default()
+    };
+    let used = TenantUse { owner, charged_us: -3, is_waiting: true, one_shot_tokens: 4, ..Default::default() };
 
-    let mut details = NodeDetails::default();
-    details.takes_queue_reports = true;
-    let mut report = QueueReport::default();
-    report.reservations = Some(vec![(reservation, 5)]);
-    report.tenants = vec![used];
-    report.waiting_sessions = vec![(owner, 6)];
-    report.weights = Some(vec![(owner, 7)]);
+    let report = QueueReport {
+        reservations: Some(vec![(reservation, 5)]),
+        tenants: vec![used],
+        waiting_sessions: vec![(owner, 6)],
+        weights: Some(vec![(owner, 7)]),
+    };
 
-    let mut on_node = NodeReservation::default();
-    on_node.gateway = ticket.gateway;
-    on_node.reservation = reservation;
-    on_node.passed_permille = 8;
+    let on_node = NodeReservation { gateway: ticket.gateway, reservation, passed_permille: 8 };
     let mut work = WorkDetails::default();
     work.parts.flex_blocks = 9;
     work.parts.tpot_slo_us = 10;
     work.reservations = vec![on_node];
     work.tenants = vec![(ticket.gateway, used)];
-    [Frame::NodeDetails(details), Frame::QueueReport(report), Frame::WorkDetails(work)]
+    [Frame::QueueReport(report), Frame::WorkDetails(work)]
 }
 
 fn rank_frames(ticket: &Ticket) -> [Frame; 3] {
-    use millrace_core::message::{CacheUse, QueuedTurn, SessionRank, SessionReport, SessionTurn};
+    use millrace_types::message::{CacheUse, QueuedTurn, SessionRank, SessionReport, SessionTurn};
     let rank = SessionRank { priority: -1, is_outside: true, began: 2 };
     let report = SessionReport::new(ticket.tenant_key.owner(), SessionTurn::default(), None);
     let turns = vec![QueuedTurn { report, rank, is_held: true, waited_us: 3 }];
     let mut assignment = Assignment::new(ticket.clone());
     assignment.session_rank = rank;
-    let mut cache = CacheUse::default();
-    cache.session_ranks = vec![rank];
-    cache.relays_turns = true;
+    let mut cache = CacheUse { session_ranks: vec![rank], ..Default::default() };
     cache.queued_turns.clone_from(&turns);
     [Frame::Assignment(assignment), Frame::CacheUse(cache), Frame::QueuedTurns(turns)]
 }
 
-fn session_frames(ticket: &Ticket) -> [Frame; 4] {
-    use millrace_core::message::{CacheUse, SessionReport, SessionTurn};
-    let mut turn = SessionTurn::default();
-    turn.session = 1;
-    turn.turn = 2;
-    turn.client_id = 3;
-    turn.marks = vec![(block(4), 11)];
-    turn.root = Some(block(5));
-    turn.shared_blocks = 5;
-    turn.own_blocks = 6;
-    turn.growth_blocks = 7;
-    turn.keep_s = 8;
-    turn.is_continued = true;
+fn session_frames(ticket: &Ticket) -> [Frame; 3] {
+    use millrace_types::message::{CacheUse, SessionReport, SessionTurn};
+    let turn = SessionTurn {
+        session: 1,
+        turn: 2,
+        client_id: 3,
+        marks: vec![(block(4), 11)],
+        root: Some(block(5)),
+        shared_blocks: 5,
+        own_blocks: 6,
+        keep_s: 8,
+        is_continued: true,
+    };
     let mut assignment = Assignment::new(ticket.clone());
     assignment.session = Some(turn.clone());
-    let mut details = NodeDetails::default();
-    details.reports_cache_use = true;
     let mut cache = CacheUse::default();
     cache.load.capacity_blocks = 100;
     cache.load.memory_blocks = 50;
@@ -352,15 +340,15 @@ fn session_frames(ticket: &Ticket) -> [Frame; 4] {
     cache.load.eviction_age_us = 7;
     cache.shared_capacity_blocks = 1000;
     cache.sessions = vec![SessionReport::new(ticket.tenant_key.owner(), turn, Some(9))];
-    [Frame::Assignment(assignment), Frame::NodeDetails(details), Frame::ReportCacheUse, Frame::CacheUse(cache)]
+    [Frame::Assignment(assignment), Frame::ReportCacheUse, Frame::CacheUse(cache)]
 }
 
-fn loss_frames(ticket: &Ticket, token: &Frame) -> [Frame; 7] {
-    use millrace_core::message::{CacheUse, FaultKind, LoadEnd, LoadSource, LossReason, LostBlocks, ShortLoad, StorageFault};
+fn loss_frames(ticket: &Ticket, token: &ScoredToken) -> [Frame; 7] {
+    use millrace_types::message::{CacheUse, FaultKind, LoadEnd, LoadSource, LossReason, LostBlocks, ShortLoad, StorageFault};
     let mut short = ShortLoad::new(LoadEnd::SlowStorage, LoadSource::Disk, 3..8);
     short.is_gap = true;
     short.read_bytes_per_s = 1_000;
-    let Frame::ScoredToken(mut scored) = token.clone().into_current() else { panic!("the order of the samples") };
+    let mut scored = token.clone();
     scored.short_loads = vec![short];
     let mut request = FetchRequest::new(Fetch::default());
     request.wants_reports = true;
@@ -368,8 +356,7 @@ fn loss_frames(ticket: &Ticket, token: &Frame) -> [Frame; 7] {
     fault.is_shared = true;
     fault.blocks = 128;
     fault.age_s = 7;
-    let mut cache = CacheUse::default();
-    cache.storage_faults = vec![fault];
+    let cache = CacheUse { storage_faults: vec![fault], ..Default::default() };
     let mut lost = LostBlocks::new(LossReason::Deleted, true);
     lost.push(&block(3));
     let mut losses = CacheUse::default();
@@ -386,35 +373,32 @@ fn loss_frames(ticket: &Ticket, token: &Frame) -> [Frame; 7] {
     ]
 }
 
-fn breakpoint_frames(ticket: &Ticket, token: &Frame) -> [Frame; 3] {
-    use millrace_core::message::{Breakpoint, BreakpointKind};
+fn breakpoint_frames(ticket: &Ticket, token: &ScoredToken) -> [Frame; 3] {
+    use millrace_types::message::{Breakpoint, BreakpointKind};
     let mut assignment = Assignment::new(ticket.clone());
     assignment.options.breakpoints = vec![Breakpoint::new(BreakpointKind::System, 3), Breakpoint::new(BreakpointKind::Opening, 9)];
     assignment.is_background = true;
-    let Frame::ScoredToken(mut scored) = token.clone().into_current() else { panic!("the order of the samples") };
+    let mut scored = token.clone();
     scored.retained_tokens = Some(5);
-    let mut details = NodeDetails::default();
-    details.takes_background = true;
-    details.keeps_states = true;
+    let details = NodeDetails { keeps_states: true, ..Default::default() };
     [Frame::Assignment(assignment), Frame::ScoredToken(scored), Frame::NodeDetails(details)]
 }
 
-fn fetch_frames(ticket: &Ticket, token: &Frame) -> [Frame; 2] {
+fn fetch_frames(ticket: &Ticket, token: &ScoredToken) -> [Frame; 2] {
     let mut assignment = Assignment::new(ticket.clone());
     assignment.options.reads.may_return = true;
     assignment.options.reads.compute_ns_per_token = 40_000;
-    let Frame::ScoredToken(mut scored) = token.clone().into_current() else { panic!("the order of the samples") };
-    scored.load_waits = millrace_core::message::LoadWaits::new(7, 9);
+    let mut scored = token.clone();
+    scored.load_waits = millrace_types::message::LoadWaits::new(7, 9);
     [Frame::Assignment(assignment), Frame::ScoredToken(scored)]
 }
 
-fn migration_frames(ticket: &Ticket) -> [Frame; 6] {
-    use millrace_core::message::{Migration, NodeDetails, Precopy};
-    let (attempt, mut details, mut precopy) = (ticket.attempt, NodeDetails::default(), Precopy::default());
+fn migration_frames(ticket: &Ticket) -> [Frame; 5] {
+    use millrace_types::message::{Migration, Precopy};
+    let (attempt, mut precopy) = (ticket.attempt, Precopy::default());
     let target = Source::new(ticket.decode.clone().expect("the sample names a decode node"), Role::Decode);
-    (details.live_migration, precopy.attempt, precopy.names, precopy.window_from) = (true, attempt, vec![BlockHash([3; 16])], 1);
+    (precopy.attempt, precopy.names, precopy.window_from) = (attempt, vec![BlockHash([3; 16])], 1);
     [
-        Frame::NodeDetails(details),
         Frame::Migration(attempt, Migration::CopyTo(target)),
         Frame::Migration(attempt, Migration::Failed),
         Frame::Precopy(precopy),
@@ -425,38 +409,35 @@ fn migration_frames(ticket: &Ticket) -> [Frame; 6] {
 
 fn head_frames(ticket: &Ticket) -> [Frame; 3] {
     let (mut open, mut fetch) = (OpenTransfer::new(Assignment::new(ticket.clone())), FetchRequest::new(Fetch::default()));
-    let head = Some(millrace_core::layout::HeadPages::new([7; 16], 2));
+    let head = Some(millrace_types::layout::HeadPages { id: [7; 16], count: 2 });
     (open.head, fetch.head) = (head, head);
     [Frame::OpenTransfer(open), Frame::FetchRequest(fetch), Frame::SameHead(ticket.attempt)]
 }
 
-fn drafted(token: &Frame) -> Frame {
-    let Frame::ScoredToken(mut scored) = token.clone().into_current() else { panic!("the order of the samples") };
-    scored.draft = Some(millrace_core::speculate::DraftOutcome::new(1, 2));
+fn drafted(token: &ScoredToken) -> Frame {
+    let mut scored = token.clone();
+    scored.draft = Some(millrace_types::speculate::DraftOutcome::new(1, 2));
     Frame::ScoredToken(scored)
 }
 
 fn data_parallel() -> Frame {
-    let (mut details, mut own) = (millrace_core::message::NodeDetails::default(), millrace_core::message::DataParallel::default());
+    let (mut details, mut own) =
+        (millrace_types::message::NodeDetails::default(), millrace_types::message::DataParallel::default());
     (own.group, own.rank, own.size, own.weight_bytes, own.expert_bytes, own.imbalance_permille) = (7, 1, 2, 5000, 3000, 1250);
     details.data_parallel = Some(own);
     Frame::NodeDetails(details)
 }
 
 fn memory_limits_frame() -> Frame {
-    let mut details = NodeDetails::default();
-    details.image_pixels_max = 1 << 20;
-    details.context_flags = vec!["--kv-offload".into()];
+    let details = NodeDetails { image_pixels_max: 1 << 20, context_flags: vec!["--kv-offload".into()], ..Default::default() };
     Frame::NodeDetails(details)
 }
 
-fn adapter_copy_frames() -> [Frame; 5] {
-    use millrace_core::message::{Adapter, AdapterCopy, AdapterDigest};
-    let mut details = NodeDetails::default();
-    details.copies_adapters = true;
+fn adapter_copy_frames() -> [Frame; 4] {
+    use millrace_types::message::AdapterCopy;
+    let details = NodeDetails { copies_adapters: true, ..Default::default() };
     [
         Frame::NodeDetails(details),
-        Frame::CopyAdapter(7, Adapter::new("sql".into(), "/adapters/sql".into(), AdapterDigest([7; 32]))),
         Frame::AdapterCopied(7, AdapterCopy::Kept),
         Frame::AdapterCopied(7, AdapterCopy::NotKept("full".into())),
         Frame::AdapterCopied(7, AdapterCopy::Unreadable("missing".into())),
@@ -464,66 +445,58 @@ fn adapter_copy_frames() -> [Frame; 5] {
 }
 
 fn adapter_list_frames() -> [Frame; 6] {
-    use millrace_core::message::{Adapter, AdapterDigest, AdapterList, WeightsSource};
+    use millrace_types::message::{Adapter, AdapterDigest, AdapterList, WeightsSource};
     let adapter = Adapter::new("sql".into(), "/adapters/sql".into(), AdapterDigest([7; 32]));
-    let mut details = NodeDetails::default();
-    details.shares_adapters = true;
-    details.missing_adapters = vec![adapter.digest];
-    let mut list = AdapterList::default();
-    list.index = 9;
-    list.adapters = vec![adapter.clone()];
-    list.peers = vec![WeightsSource::new("decode-1".into(), Epoch(3), Role::Decode, "10.0.0.1:7".into())];
+    let details = NodeDetails { missing_adapters: vec![adapter.digest], ..Default::default() };
+    let list = AdapterList {
+        index: 9,
+        adapters: vec![adapter.clone()],
+        peers: vec![WeightsSource::new("decode-1".into(), Epoch(3), Role::Decode, "10.0.0.1:7".into())],
+    };
     [
         Frame::NodeDetails(details),
         Frame::AdapterList(list),
-        Frame::AdaptersRemovedAt(vec![adapter.digest], 9),
+        Frame::AdaptersRemoved(vec![adapter.digest], 9),
         Frame::AdapterRead(adapter.digest, 1, 4096),
         Frame::AdapterPiece(Some((4099, vec![1, 2, 3]))),
-        Frame::CopyAdapterAt(7, adapter, 9),
+        Frame::CopyAdapter(7, adapter, 9),
     ]
 }
 
-fn accounting_frames(token: &Frame) -> [Frame; 3] {
-    let mut stored = millrace_core::message::StoredKv::default();
-    stored.disk_bytes = 4096;
-    stored.shared_bytes = 8192;
-    let mut details = NodeDetails::default();
-    details.stored_kv = vec![stored];
-    details.has_stalled = true;
-    details.template_digest = Some([5; 32]);
-    let Frame::ScoredToken(mut scored) = token.clone().into_current() else { panic!("a token") };
+fn accounting_frames(token: &ScoredToken) -> [Frame; 3] {
+    let stored = millrace_types::message::StoredKv { disk_bytes: 4096, shared_bytes: 8192, ..Default::default() };
+    let details = NodeDetails { stored_kv: vec![stored], has_stalled: true, template_digest: Some([5; 32]), ..Default::default() };
+    let mut scored = token.clone();
     scored.engine_us = 1500;
-    let mut placed = NodeDetails::default();
-    placed.cpu_placement = "1 thread on CPUs 0 (NUMA node 0)".into();
+    let placed = NodeDetails { cpu_placement: "1 thread on CPUs 0 (NUMA node 0)".into(), ..Default::default() };
     [Frame::NodeDetails(details), Frame::NodeDetails(placed), Frame::ScoredToken(scored)]
 }
 
 fn rollout_frame() -> Frame {
-    let mut details = NodeDetails::default();
-    details.rollout = "4b33e9a48ac5beb74b33e9a48ac5beb7".into();
+    let details = NodeDetails { rollout: "4b33e9a48ac5beb74b33e9a48ac5beb7".into(), ..Default::default() };
     Frame::NodeDetails(details)
 }
 
 fn shared_memory_frame() -> Frame {
-    let mut details = NodeDetails::default();
-    details.shared_memory_peers = vec!["decode-1".into()];
+    let details = NodeDetails { shared_memory_peers: vec!["decode-1".into()], ..Default::default() };
     Frame::NodeDetails(details)
 }
 
 fn standby_frames() -> [Frame; 3] {
-    let mut details = NodeDetails::default();
-    details.takes_standby = true;
-    details.sampling_defaults = r#"{"top_k":20}"#.into();
-    let mut cache = millrace_core::message::CacheUse::default();
-    cache.session_requests = vec![Some(millrace_core::ids::RequestId(7)), None];
+    let details = NodeDetails { sampling_defaults: r#"{"top_k":20}"#.into(), ..Default::default() };
+    let cache = millrace_types::message::CacheUse {
+        session_requests: vec![Some(millrace_types::ids::RequestId(7)), None],
+        ..Default::default()
+    };
     [Frame::NodeDetails(details), Frame::Standby(true), Frame::CacheUse(cache)]
 }
 
 fn probe_frames() -> [Frame; 6] {
-    use millrace_core::message::{PathProbe, ProbeOrder, ProbeReport, ProbeTarget, RecentStep};
-    let mut details = NodeDetails::default();
-    details.answers_probes = true;
-    details.recent_steps = vec![RecentStep { sequences: 1, context_tokens: 2, prompt_tokens: 3, prompt_pairs: 4, elapsed_us: 5 }];
+    use millrace_types::message::{PathProbe, ProbeOrder, ProbeReport, ProbeTarget, RecentStep};
+    let details = NodeDetails {
+        recent_steps: vec![RecentStep { sequences: 1, context_tokens: 2, prompt_tokens: 3, prompt_pairs: 4, elapsed_us: 5 }],
+        ..Default::default()
+    };
     let target = ProbeTarget { name: "decode-1".into(), role: Role::Decode, address: "h:7000".into() };
     let report = |path| Frame::Probed(ProbeReport { id: 7, wall_ms: 8, certificate_until_s: Some(9), path: Some(path) });
     [
@@ -537,14 +510,15 @@ fn probe_frames() -> [Frame; 6] {
 }
 
 fn zone_frame() -> Frame {
-    let (mut details, mut sample) = (millrace_core::message::NodeDetails::default(), millrace_core::message::PathSample::default());
+    let (mut details, mut sample) =
+        (millrace_types::message::NodeDetails::default(), millrace_types::message::PathSample::default());
     (sample.peer, sample.bytes, sample.busy_us, sample.rtt_us) = ("decode-1".into(), 1 << 21, 170_000, 31_000);
     (details.zone, details.rtt_us, details.paths) = ("east".into(), 30_000, vec![sample]);
     Frame::NodeDetails(details)
 }
 
 fn fault_frames(ticket: &Ticket) -> [Frame; 3] {
-    use millrace_core::message::{Adapter, AdapterDigest, AdapterFailure, Capabilities, NodeDetails, Suspicion, Trial};
+    use millrace_types::message::{Adapter, AdapterDigest, AdapterFailure, Capabilities, NodeDetails, Suspicion, Trial};
     let (mut assignment, mut details, mut own) = (Assignment::new(ticket.clone()), NodeDetails::default(), Capabilities::default());
     assignment.suspicion = Suspicion::Strong;
     (own.images, own.max_lora_rank, own.max_model_len, own.context_tokens) = (true, 16, 4096, 2048);
@@ -554,7 +528,7 @@ fn fault_frames(ticket: &Ticket) -> [Frame; 3] {
 }
 
 fn image_frames(mut assignment: Assignment) -> [Frame; 3] {
-    use millrace_core::message::{ImagePositions, ImageRequest, PromptImage};
+    use millrace_types::message::{ImagePositions, ImageRequest, PromptImage};
     let (mut image, asked) = (PromptImage::default(), ImageRequest::new(assignment.ticket.attempt, [2; 32]));
     (image.digest, image.file, image.file_bytes, image.spans) = ([1; 32], [2; 32], 3, vec![1]);
     (image.geometry.resizes, image.geometry.tile_pixels, image.geometry.grid) = (vec![[64, 32]], Some(32), [1, 1]);
@@ -562,8 +536,11 @@ fn image_frames(mut assignment: Assignment) -> [Frame; 3] {
     [Frame::Assignment(assignment), Frame::ImageRequest(asked), Frame::ImagePiece(asked, vec![1, 2, 3])]
 }
 
-/// One of each kind that protocol 3 adds to [`Message`].
-pub fn frames() -> Vec<Frame> {
+fn source() -> Source {
+    Source::new(ticket().decode.expect("the sample names a decode node"), Role::Decode)
+}
+
+fn options() -> Options {
     let mut options = Options::default();
     (options.retain, options.cache_key) = (vec![Retain::new(32, 300)], 7);
     let logits = &mut options.logits;
@@ -571,17 +548,20 @@ pub fn frames() -> Vec<Frame> {
     (logits.min_tokens, logits.logit_bias, logits.allowed_tokens, logits.bad_words) =
         (2, vec![(5, 1.0)], vec![5, 6], vec![vec![7, 8]]);
     (logits.grammar, logits.logprobs, logits.prompt_logprobs) = (Some("start: /[a-z]+/".into()), Some(2), Some(1));
+    (options.reads.holder, options.reads.decode_percent) = (Some((source(), 3)), 50);
+    options
+}
+
+fn scored_token() -> ScoredToken {
     let mut scores = Scores::default();
     (scores.token, scores.prompt) = (Some(Logprobs::new(-0.5, 2, vec![(6, -0.25)])), vec![Logprobs::new(-1.0, 1, Vec::new())]);
     let token = TokenOut { attempt: attempt(), index: 0, token: 5, logprob: -0.5, prefill: None, finish: None };
-    let source = Source::new(ticket().decode.expect("the sample names a decode node"), Role::Decode);
-    (options.reads.holder, options.reads.decode_percent) = (Some((source.clone(), 3)), 50);
-    let windows = [Frame::OpenWindow(ticket(), Options::default(), 1), Frame::FetchWindow(Fetch::default(), 2)];
-    let frames = [Frame::Assign(ticket(), options.clone()), Frame::Token(token, scores), Frame::Open(ticket(), options)];
-    frames.into_iter().chain(tier_frames(source)).chain(windows).collect()
+    let mut scored = ScoredToken::new(token);
+    scored.scores = scores;
+    scored
 }
 
-fn tier_frames(source: Source) -> [Frame; 11] {
+fn tier_frames() -> [Frame; 9] {
     let (mut hits, mut store, mut load) = (Hits::default(), StoreLoad::default(), TierLoad::default());
     (hits.memory, hits.disk, hits.shared, hits.peer, hits.forwarded) = (1, 2, 3, 4, 5);
     (store.id, store.up, store.error, store.blocks, store.bytes, store.bytes_max) = (1, true, "full".into(), 2, 3, 4);
@@ -598,14 +578,12 @@ fn tier_frames(source: Source) -> [Frame; 11] {
         Frame::Tiers(load),
         Frame::Hits(attempt(), hits),
         Frame::Tenants(vec![Owner(3)]),
-        Frame::Successor(Some(source), true),
-        Frame::Fetch(fetch.clone()),
+        Frame::Successor(Some(source()), true),
+        Frame::FetchRequest(FetchRequest::new(fetch)),
         Frame::Fetching(attempt(), Some(2)),
         Frame::FetchEnd(attempt()),
-        Frame::Offer(offer),
-        Frame::OfferDone,
+        Frame::HistoryOffer(offer, None),
         Frame::StoragePolicy(policy),
-        Frame::FetchByLayer(fetch),
     ]
 }
 
@@ -613,15 +591,8 @@ fn tier_frames(source: Source) -> [Frame; 11] {
 pub fn cluster() -> Cluster {
     let mut cluster = Cluster::new();
     for command in commands() {
-        cluster.apply(cluster.applied() + 1, &command);
+        cluster.apply_entry(cluster.applied() + 1, &command.clone().into());
     }
-    cluster
-}
-
-/// [`cluster`] at a cluster version.
-pub fn cluster_at(version: Version) -> Cluster {
-    let mut cluster = cluster();
-    cluster.apply_entry(cluster.applied() + 1, &Entry::RaiseVersion { to: version.number() });
     cluster
 }
 
@@ -635,7 +606,7 @@ pub fn entries() -> [Entry; 4] {
     ]
 }
 
-/// [`cluster`] after the [`entries`] of cluster version 3.
+/// [`cluster`] with a quota and an eviction.
 pub fn cluster_with_storage() -> Cluster {
     let mut cluster = cluster();
     entries()[..3].iter().for_each(|entry| _ = cluster.apply_entry(cluster.applied() + 1, entry));
@@ -649,16 +620,18 @@ pub fn cluster_with_settings() -> Cluster {
     cluster
 }
 
-/// Each value encoded at each supported version.
-pub fn at_all_versions<T>(values: &[T], encode: impl Fn(&Cluster, &T) -> Vec<u8>) -> Vec<Vec<u8>> {
-    let clusters: Vec<Cluster> = Version::MAX.and_older().map(cluster_at).collect();
-    clusters.iter().flat_map(|cluster| values.iter().map(|value| encode(cluster, value))).collect()
+/// The golden bytes of `tests/data/formats.txt` whose label contains `what`, of every release.
+pub fn stored(what: &str) -> Vec<Vec<u8>> {
+    let lines = include_str!("../../data/formats.txt").lines().filter(|line| !line.starts_with('#'));
+    let labelled = lines.filter_map(|line| line.rsplit_once(' ')).filter(|(label, _)| label.contains(what));
+    labelled.map(|(_, hex)| data_encoding::HEXLOWER.decode(hex.as_bytes()).expect("golden bytes are hex")).collect()
 }
 
 /// Answers of each kind.
 pub fn answers() -> Vec<Answer> {
     let mut cluster = Cluster::new();
-    let mut all: Vec<Answer> = commands().iter().map(|command| cluster.apply(cluster.applied() + 1, command)).collect();
+    let mut all: Vec<Answer> =
+        commands().iter().map(|command| cluster.apply_entry(cluster.applied() + 1, &command.clone().into())).collect();
     all.extend([
         Answer::Refused("not so".into()),
         Answer::Held("it lives".into()),
@@ -700,13 +673,16 @@ mod tests {
 
     #[test]
     fn there_is_an_example_of_everything() {
-        assert_eq!(lacking(&messages(), "types/src/message.rs", "Message"), Vec::<String>::new(), "add examples to `messages`");
         assert_eq!(
-            lacking(&commands(), "core/src/cluster/command.rs", "Command"),
+            lacking(&commands(), "cluster/src/cluster/command.rs", "Command"),
             Vec::<String>::new(),
             "add examples to `commands`"
         );
-        assert_eq!(lacking(&answers(), "core/src/cluster/command.rs", "Answer"), Vec::<String>::new(), "add examples to `answers`");
+        assert_eq!(
+            lacking(&answers(), "cluster/src/cluster/command.rs", "Answer"),
+            Vec::<String>::new(),
+            "add examples to `answers`"
+        );
     }
 
     #[test]

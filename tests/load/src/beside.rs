@@ -6,12 +6,13 @@
 use std::path::Path;
 
 use anyhow::Result;
+use millload::figures::median;
+use millload::network;
+use millload::record::Record;
 
 use crate::cluster::{Cluster, unique_prompt};
 use crate::exposed::gap_ms;
-use crate::millload::network;
-use crate::millload::record::Record;
-use crate::report::{Row, median};
+use crate::report::Row;
 
 /// Speed of the link.
 const GBIT: u32 = 1;

@@ -6,12 +6,11 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
-
-use crate::local::Local;
-use crate::millload::client::body::Writer;
-use crate::millload::client::pool::{IDLE_MAX, Pool};
-use crate::millload::client::{Answer, Listening, completions, exchange};
-use crate::millload::record::{Record, ServerTimes};
+use millload::client::body::Writer;
+use millload::client::pool::{IDLE_MAX, Pool};
+use millload::client::{Answer, Listening, completions, exchange};
+use millload::local::Local;
+use millload::record::{Record, ServerTimes};
 
 /// Token ids of prompts: in the middle of any real vocabulary, where no id is special.
 const IDS: (u32, u32) = (1_000, 30_000);

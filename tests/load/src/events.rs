@@ -1,22 +1,22 @@
 //! Block events a second through three replicas: deltas are made, encoded, proposed, written to three logs with real syncs,
 //! committed, and applied to three indexes, which must be equal in the end.
 
-use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
-use coordinator::deltas::{BATCH_OPS_MAX, FOLD_WAIT};
 use coordinator::state::{Replicated, SharedCluster};
 use futures_util::future::try_join_all;
-use millrace_core::cluster::{self, Answer, Cluster, Command, DeltaVerdict};
-use millrace_core::ids::{Epoch, NodeId};
-use millrace_core::message::{BlockOp, DELTA_OPS_MAX, Delta};
+use millload::figures::median;
+use millrace_cluster::cluster::{self, Answer, Command, DeltaVerdict};
+use millrace_control::deltas::{BATCH_OPS_MAX, FOLD_WAIT};
 use millrace_log::RaftHandle;
+use millrace_types::ids::{Epoch, NodeId};
+use millrace_types::message::{BlockOp, DELTA_OPS_MAX, Delta};
 
 use crate::index::{join, name};
 use crate::machine::cpu_s;
 use crate::replicas;
-use crate::report::{Row, add, median, percentile};
+use crate::report::{Row, add, percentile};
 
 /// Blocks in the index while it is measured: events then store and evict by turns.
 const BLOCKS: u64 = 1 << 20;
@@ -174,9 +174,7 @@ impl Pool {
 }
 
 async fn propose(leader: &RaftHandle, command: &Command) -> Result<Answer> {
-    // The replicas stay at the cluster version of a new state.
-    static NEW: LazyLock<Cluster> = LazyLock::new(Cluster::new);
-    let answer = leader.propose(NEW.encode_command(command)).await?;
+    let answer = leader.propose(command.encode()).await?;
     Ok(cluster::decode_answer(&answer)?)
 }
 

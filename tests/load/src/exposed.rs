@@ -8,10 +8,10 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use millload::network;
+use millload::record::Record;
 
 use crate::cluster::{Cluster, unique_prompt};
-use crate::millload::network;
-use crate::millload::record::Record;
 use crate::report::Row;
 
 /// Speeds of the link.

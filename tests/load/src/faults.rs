@@ -11,15 +11,15 @@ mod watch;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use coordinator::ctl::ask::Asker;
-use coordinator::ctl::cluster_file::{ClusterFile, CoordinatorEntry};
-use serde_json::{Value, json};
+use millctl::ask::Asker;
+use millctl::cluster_file::{ClusterFile, CoordinatorEntry};
+use millload::local::Local;
+use millload::network::{self, Cut};
+use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
 use self::traffic::{Request, Traffic};
 use self::watch::{Leader, Watch};
-use crate::local::Local;
-use crate::millload::network::{self, Cut};
 use crate::report::{Row, percentile};
 
 /// Engine time of a token, microseconds.
@@ -248,7 +248,7 @@ impl Cluster {
         let mut asker = Asker::new(&self.local.dir(), &self.file()?)?;
         let (began, mut last) = (Instant::now(), Value::Null);
         while began.elapsed() < WAIT_MAX {
-            if let Ok(Ok(status)) = timeout(Duration::from_secs(2), asker.ask(&json!({"q": "status"}))).await {
+            if let Ok(Ok(status)) = timeout(Duration::from_secs(2), asker.ask::<Value>(&millrace_admin::Request::Status)).await {
                 if fits(&status) {
                     return Ok(());
                 }

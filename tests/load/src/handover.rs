@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use anyhow::{Result, ensure};
+use millload::record::ServerTimes;
 
 use crate::cluster::Cluster;
-use crate::millload::record::ServerTimes;
 use crate::report::Row;
 
 /// Tokens of prompts.

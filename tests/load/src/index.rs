@@ -3,15 +3,16 @@
 use std::hint::black_box;
 use std::time::Instant;
 
-use millrace_core::cluster::{Cluster, Command, Entry};
-use millrace_core::holders::Holders;
-use millrace_core::ids::{BlockHash, Epoch, NodeId};
-use millrace_core::layout::{KvDtype, KvLayout, KvParts};
-use millrace_core::message::{BlockOp, DELTA_OPS_MAX, Delta, Join, ModelIdentity, Role};
-use millrace_core::sampling::mix;
+use millload::figures::median;
+use millrace_cluster::cluster::{Cluster, Command, Entry};
+use millrace_cluster::holders::Holders;
+use millrace_types::ids::{BlockHash, Epoch, NodeId};
+use millrace_types::layout::{KvDtype, KvLayout, KvParts};
+use millrace_types::message::{BlockOp, DELTA_OPS_MAX, Delta, Join, ModelIdentity, Role};
+use millrace_types::sampling::mix;
 
 use crate::machine::resident_bytes;
-use crate::report::{Row, median};
+use crate::report::Row;
 
 /// Blocks of one prompt that nodes hold whole.
 const CHAIN: u64 = 128;

@@ -22,5 +22,3 @@ pub mod report;
 pub mod route;
 pub mod tiers;
 pub mod wire;
-
-pub use ::millload::{self, local};

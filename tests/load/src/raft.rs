@@ -5,10 +5,11 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Instant;
 
 use anyhow::Result;
+use millload::figures::median;
 use millrace_log::{EntryError, ProposeError, RaftHandle, RestoreError, StateMachine};
 use tokio::task::JoinSet;
 
-use crate::report::{Row, add, median, percentile};
+use crate::report::{Row, add, percentile};
 use crate::{rebuild, replicas};
 
 /// Commands that wait for their commit at a time, and commands of one run.

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use coordinator::state::{Replicated, SharedCluster};
-use millrace_core::cluster::{Cluster, Command};
+use millrace_cluster::cluster::Command;
 use millrace_log::{RaftConfig, found};
 
 use crate::index::filled;
@@ -68,7 +68,7 @@ fn catch_up(applied: u64, state: &[u8]) -> Result<CaughtUp> {
         }
         let leader = replicas.leader().await?;
         let term = leader.status().term;
-        let command = Cluster::new().encode_command(&Command::Renew { elapsed_us: 0, nodes: Vec::new() });
+        let command = Command::Renew { elapsed_us: 0, nodes: Vec::new() }.encode();
         let (begun, mut commits, mut slowest_ms) = (Instant::now(), 0_u32, 0.0_f64);
         let third = replicas.start(replicas.config(3), machine())?;
         while third.status().applied < leader.status().snapshot_index.max(applied) {

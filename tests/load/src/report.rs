@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-pub use millload::figures::median;
+use millload::figures::median;
 
 /// One figure.
 #[derive(Clone, Debug, PartialEq)]

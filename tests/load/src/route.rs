@@ -3,13 +3,14 @@
 use std::hint::black_box;
 use std::time::Instant;
 
-use millrace_core::holders::Holders;
-use millrace_core::identity::{Chain, Fingerprint, TenantKey, block_names};
-use millrace_core::ids::{BlockHash, Epoch, NodeId, TokenId};
-use millrace_core::message::{Load, Role};
-use millrace_core::route::{Ask, Candidate, CostModel, NodeView, Query};
+use millload::figures::median;
+use millrace_cluster::holders::Holders;
+use millrace_control::route::{Ask, Candidate, CostModel, NodeView, Query};
+use millrace_types::identity::{Chain, Fingerprint, TenantKey, block_names};
+use millrace_types::ids::{BlockHash, Epoch, NodeId, TokenId};
+use millrace_types::message::{Load, Role};
 
-use crate::report::{Row, median};
+use crate::report::Row;
 
 /// Nodes, half of each role.
 const NODES: u16 = 64;

@@ -5,9 +5,9 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use futures_util::future::{try_join, try_join_all};
+use millload::record::Record;
 
 use crate::cluster::{Cluster, unique_prompt};
-use crate::millload::record::Record;
 use crate::report::Row;
 
 const BLOCK_TOKENS: usize = 16;

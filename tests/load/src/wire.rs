@@ -15,11 +15,12 @@ use std::path::Path;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
-use millrace_core::message::Role;
-use millrace_node::pki::Authority;
+use millload::figures::median;
+use millrace_net::pki::Authority;
+use millrace_types::message::Role;
 
 use crate::machine::cpu_s_of;
-use crate::report::{Row, median};
+use crate::report::Row;
 use end::{Kind, Setup};
 
 /// Names the Python interpreter that has the packages of Mooncake and NIXL (`make bench PEERS=1`).

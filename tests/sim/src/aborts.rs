@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use millrace_core::ids::AttemptId;
+use millrace_types::ids::AttemptId;
 
 use crate::process::HostState;
 use crate::world::{Options, Repeat, World};

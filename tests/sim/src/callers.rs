@@ -2,8 +2,8 @@
 //! tenant, or under another salt, draws other tokens. Prompts begin like each other across tenants, so a name that does not keep
 //! them apart does harm at once.
 
-use millrace_core::identity::TenantKey;
-use millrace_core::ids::RequestId;
+use millrace_types::identity::TenantKey;
+use millrace_types::ids::RequestId;
 
 use crate::event::Client;
 use crate::gateway::client;

@@ -1,13 +1,12 @@
 //! The end of a run: faults and clients stop, time goes on. Within 25 seconds every request must have ended, and within a minute nothing
 //! may be left of anything. This is where a leak, a hang or a drifted index shows.
 
-use millrace_core::cluster::NodeState;
-use millrace_core::ids::Time;
-use millrace_core::version::Version;
+use millrace_cluster::cluster::{ClusterVersion, NodeState};
 use millrace_log::Role;
+use millrace_types::ids::Time;
 
 use crate::event::Event;
-use crate::plan::{Faults, REPLICAS};
+use crate::plan::Faults;
 use crate::process::{HostState, Process};
 use crate::world::World;
 
@@ -111,9 +110,8 @@ impl World {
         }
         let first = replicas[0].cluster().snapshot();
         assert!(replicas.iter().all(|replica| replica.cluster().snapshot() == first), "I6: replicas differ after the same entries");
-        let common = self.hosts[..REPLICAS].iter().fold(Version::MAX, |all, host| all.min(host.version));
-        (replicas[0].cluster().version().for_log() != common.for_log())
-            .then(|| format!("I11: the cluster version is not {}", common.for_log()))
+        let expected = ClusterVersion::CURRENT;
+        (replicas[0].cluster().version() != expected).then(|| format!("I11: the cluster version is not {expected}"))
     }
 
     fn node_unrest(&self, host: &HostState) -> Option<String> {

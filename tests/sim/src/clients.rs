@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use millrace_control::types::{FailureKind, NodeEvent, RequestSpec};
-use millrace_core::ids::{NodeId, TokenId};
-use millrace_core::sampling::Sampling;
+use millrace_types::ids::{NodeId, TokenId};
+use millrace_types::sampling::Sampling;
 
 use crate::callers::{Caller, TENANTS};
 use crate::event::{Client, Event, Host, RequestEvent};
@@ -63,8 +63,7 @@ impl World {
             spec.options.logits = logits::draw(&mut self.random);
         }
         if self.random.chance(self.plan.prioritized) {
-            // An older link takes a minute a level off the budget. The product's day allows that, and these clients' seconds do not.
-            spec.priority = self.random.pick(if self.plan.mixed { &[1, 2] } else { &[-1, 1] });
+            spec.priority = self.random.pick(&[-1, 1]);
         }
         spec
     }

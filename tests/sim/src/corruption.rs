@@ -1,4 +1,4 @@
-//! Corruptions of KV on its way, against the code that a node verifies with: the digests of `millrace-core`, the sending and the receiving
+//! Corruptions of KV on its way, against the code that a node verifies with: the digests of `millrace-scheduler`, the sending and the receiving
 //! machine, and the slab of `millrace-kernels`. Each hand-over is damaged once and must end without being decoded; undamaged ones must
 //! all arrive. What stands in the slots of a hand-over that is said to be whole is compared byte by byte with what was computed.
 
@@ -6,11 +6,12 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use millrace_core::identity::{Chain, Fingerprint, TenantKey, block_names, cell_digest};
-use millrace_core::ids::{BlockHash, Generation, Time, TokenId};
-use millrace_core::transfer::send::{self, Sender};
-use millrace_core::transfer::{Grid, Span};
 use millrace_kernels::slab::KvSlab;
+use millrace_scheduler::transfer::Span;
+use millrace_scheduler::transfer::send::{self, Sender};
+use millrace_types::identity::{Chain, Fingerprint, TenantKey, block_names, cell_digest};
+use millrace_types::ids::{BlockHash, Generation, Time, TokenId};
+use millrace_types::transfer::Grid;
 
 use crate::random::Random;
 use crate::reception::{Arrival, Reception};

@@ -1,7 +1,7 @@
 //! The engines of a world's nodes: they compute their steps in order, layer by layer, and may fail a step or block for good.
 
-use millrace_core::engine::EngineError;
-use millrace_core::node::NodeInput;
+use millrace_scheduler::node::NodeInput;
+use millrace_types::engine::EngineError;
 
 use crate::event::{Event, Host, Life};
 use crate::process::Process;

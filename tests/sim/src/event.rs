@@ -2,13 +2,13 @@
 
 use std::fmt;
 
+use millrace_cluster::cluster::{Entry, NodeState};
 use millrace_control::types::NodeEvent;
-use millrace_core::cluster::{Entry, NodeState};
-use millrace_core::ids::{AttemptId, NodeId, ReplicaId};
-use millrace_core::message::{Frame, Hello, Message, Role, Source};
-pub use millrace_core::node::{LinkNo, SpanJob};
-use millrace_core::tier::{Job, Medium};
-use millrace_core::version::Version;
+use millrace_scheduler::node::SpanJob;
+use millrace_scheduler::tier::{Job, Medium};
+use millrace_types::ids::LinkNo;
+use millrace_types::ids::{AttemptId, NodeId, ReplicaId};
+use millrace_types::message::{Frame, Hello, Role, Source};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::quic::QuicEvent;
@@ -77,8 +77,8 @@ pub enum Event {
     SetState(Host, NodeState),
     /// A process starts on a host that has none.
     Start(Host),
-    /// A rolling upgrade goes on with another host.
-    Upgrade,
+    /// A rolling restart goes on with another host.
+    Restart,
 }
 
 /// A frame whose text is short.
@@ -87,8 +87,7 @@ pub struct Said(pub Box<Frame>);
 impl fmt::Debug for Said {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &*self.0 {
-            Frame::Message(Message::Raft(frame)) => write!(f, "Raft({} bytes, {:016x})", frame.len(), xxh3_64(frame)),
-            Frame::Message(message) => message.fmt(f),
+            Frame::Raft(frame) => write!(f, "Raft({} bytes, {:016x})", frame.len(), xxh3_64(frame)),
             frame => frame.fmt(f),
         }
     }
@@ -107,9 +106,9 @@ impl fmt::Debug for Later {
 #[derive(Debug)]
 pub enum ReplicaEvent {
     /// A link to another replica is up.
-    ReplicaUp(ReplicaId, LinkNo, Version),
+    ReplicaUp(ReplicaId, LinkNo),
     /// A node's link is up, with its first words.
-    NodeUp(LinkNo, Version, Role, Box<Hello>),
+    NodeUp(LinkNo, Role, Box<Hello>),
     /// A node's transport has acknowledged what the replica sent.
     Acknowledged(LinkNo),
     /// A link is gone.

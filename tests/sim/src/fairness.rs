@@ -6,10 +6,9 @@
 
 pub mod deadlines;
 mod fleet;
-#[doc(hidden)]
 pub mod mixed;
 
-use millrace_core::ids::Time;
+use millrace_types::ids::Time;
 
 use crate::random::Random;
 use fleet::{BLOCK_TOKENS, Client, Fleet, Record, SECOND_US, STEP_US, Shape};
@@ -28,7 +27,6 @@ pub const SCENARIOS: [(&str, Scenario); 6] = [
 ];
 
 /// A further one.
-#[doc(hidden)]
 pub const IDLE_NODES: (&str, Scenario) = ("idle nodes", idle_nodes);
 
 fn shape(weights: &[u64]) -> Shape {
@@ -201,7 +199,6 @@ pub fn sessions_of_two_tenants(seed: u64) -> String {
 }
 
 /// Three times the sessions that fit, at three gateways. Their pauses leave the nodes idle most of the time.
-#[doc(hidden)]
 pub fn idle_nodes(seed: u64) -> String {
     let nodes = 1 + seed as usize % 3;
     let shape = Shape { gateways: 3, nodes, blocks: 9000 / u32::from(BLOCK_TOKENS), ..shape(&[1]) };
@@ -217,7 +214,6 @@ pub fn idle_nodes(seed: u64) -> String {
 }
 
 /// Agents triple their histories in one turn, and then still fill only half of the cache.
-#[doc(hidden)]
 pub fn large_tool_results(seed: u64) -> String {
     let shape = Shape { gateways: 1 + seed as usize % 3, blocks: 225_000 / u32::from(BLOCK_TOKENS), ..shape(&[1]) };
     let client = Client { answer_tokens: 900, added_tokens: 8000, has_id: true, ..agent(seed, 9) };

@@ -1,12 +1,13 @@
 //! What goes wrong with processes, links and disks. Each fault heals: a host starts again, a way opens again, a disk gets room.
 
-use millrace_core::cluster::NodeState;
-use millrace_core::ids::Time;
-use millrace_core::node::NodeInput;
+use millrace_cluster::cluster::NodeState;
+use millrace_scheduler::node::NodeInput;
+use millrace_types::ids::Time;
 
-use crate::event::{Event, Host, LinkNo, ReplicaEvent};
+use crate::event::{Event, Host, ReplicaEvent};
 use crate::plan::REPLICAS;
 use crate::world::World;
+use millrace_types::ids::LinkNo;
 
 /// Longest time that a way stays closed, microseconds: longer than a lease.
 const OUTAGE_MAX_US: u64 = 9_000_000;

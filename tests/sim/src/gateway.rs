@@ -10,15 +10,16 @@ use std::time::Instant;
 use millrace_control::drive::{Request as Machine, RequestInput};
 use millrace_control::request::Running;
 use millrace_control::types::{ATTEMPTS_MAX, FailureKind, NodeEvent, Output, RequestSpec, SubmitError, Usage};
-use millrace_core::ids::{AttemptId, Epoch, NodeId, RequestId, Time, TokenId};
-use millrace_core::message::{AttemptFailed, FailKind, Finish, Frame, ScoredToken, Scores, TokenOut};
+use millrace_types::ids::{AttemptId, Epoch, NodeId, RequestId, Time, TokenId};
+use millrace_types::message::{AttemptFailed, FailKind, Finish, Frame, ScoredToken, Scores, TokenOut};
 
-use crate::event::{Client, Host, LinkNo, RequestEvent};
+use crate::event::{Client, Host, RequestEvent};
 use crate::logits;
 use crate::placements::Placements;
 use crate::plan::{Plan, REPLICAS};
 use crate::replica::Replica;
 use checks::Checks;
+use millrace_types::ids::LinkNo;
 
 /// How long the front waits before it asks another gateway, microseconds.
 const FRONT_PAUSE_US: u64 = 100_000;
@@ -200,7 +201,7 @@ impl Gateway {
     fn refused(&mut self, id: Client, desk: Desk<'_>, error: &SubmitError) {
         // The queue's periodic report may be due at any time.
         while let Some((_, frame)) = desk.replica.machines.poll_frame() {
-            let is_report = matches!(frame, millrace_core::message::Frame::QueueReport(_));
+            let is_report = matches!(frame, millrace_types::message::Frame::QueueReport(_));
             assert!(is_report, "I9: request {id} is refused and a node hears of it");
         }
         self.flush(desk);
@@ -210,7 +211,7 @@ impl Gateway {
                 assert!(*retry_after_s > 0, "I9: request {id} is told to retry at once");
                 End::Refused
             }
-            SubmitError::Invalid(why) if why.contains("quarantined") => End::Quarantined,
+            SubmitError::Invalid(why) | SubmitError::Suspended(why) if why.contains("quarantined") => End::Quarantined,
             SubmitError::TooLong { .. } if self.pins => End::GivenUp,
             _ => panic!("I3: request {id} is refused for no reason: {error}"),
         };
@@ -224,7 +225,7 @@ impl Gateway {
             self.feed(id, desk, RequestInput::Cancel(kind, "the client waits no longer"));
         }
         if self.live.contains(&id) {
-            self.deliver(id, Output::Failed { kind, detail: "no gateway has it".into() });
+            self.deliver(id, Output::Failed { kind, reason: None, detail: "no gateway has it".into() });
         }
     }
 
@@ -329,8 +330,7 @@ impl Gateway {
             Output::Finished { stats, .. } => request.finished(id, &stats.usage, self.pins),
             // The front asks another gateway, which may reach some.
             Output::Failed { kind: FailureKind::NoNodes, .. } => return self.move_on(id),
-            Output::Failed { kind, detail } => request.failed(id, kind, &detail),
-            other => panic!("{other:?} is not simulated"),
+            Output::Failed { kind, detail, .. } => request.failed(id, kind, &detail),
         };
         request.end = Some(end);
         self.live.remove(&id);

@@ -2,9 +2,9 @@
 //!
 //! A rank that does not join a round blocks the other, which I3 shows. One that leaves early is caught here.
 
-use millrace_core::engine::{GroupState, RoundLoad};
-use millrace_core::message::DataParallel;
-use millrace_core::node::NodeInput;
+use millrace_scheduler::node::NodeInput;
+use millrace_types::engine::{GroupState, RoundLoad};
+use millrace_types::message::DataParallel;
 
 use crate::event::Host;
 use crate::plan::REPLICAS;
@@ -54,11 +54,12 @@ impl Group {
 
     fn state(&self, rank: usize) -> GroupState {
         let (own, other) = (&self.ranks[rank], &self.ranks[1 - rank]);
-        let mut state = GroupState::default();
-        state.is_awaited = own.phase == Phase::Idle && other.phase == Phase::Waiting;
-        state.has_ended = self.has_ended();
-        state.others = other.load;
-        state
+        GroupState {
+            is_awaited: own.phase == Phase::Idle && other.phase == Phase::Waiting,
+            has_ended: self.has_ended(),
+            others: other.load,
+            ..Default::default()
+        }
     }
 }
 
@@ -82,10 +83,12 @@ impl World {
 
     /// For the details of the process on a host.
     pub(crate) fn group_details(&self, host: Host) -> Option<DataParallel> {
-        let mut own = DataParallel::default();
-        own.group = self.group.as_ref()?.id;
-        own.rank = self.rank_of(host)? as u16;
-        own.size = RANKS.len() as u16;
+        let own = DataParallel {
+            group: self.group.as_ref()?.id,
+            rank: self.rank_of(host)? as u16,
+            size: RANKS.len() as u16,
+            ..Default::default()
+        };
         Some(own)
     }
 

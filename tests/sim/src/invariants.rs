@@ -5,14 +5,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use millrace_core::cluster::{Answer, Cluster, Command, DeltaVerdict, Entry};
-use millrace_core::engine::StepInput;
-use millrace_core::ids::{AttemptId, BlockHash, Epoch, Generation, NodeId, SlotRef, Time};
-use millrace_core::message::{CacheReport, CacheResult, Delta, Frame, Message, PrefillStats, Ticket, TokenOut, Verified};
+use millrace_cluster::cluster::{Answer, Cluster, Command, DeltaVerdict, Entry};
 use millrace_log::Role;
+use millrace_types::engine::StepInput;
+use millrace_types::ids::{AttemptId, BlockHash, Epoch, Generation, NodeId, SlotRef, Time};
+use millrace_types::message::{CacheReport, CacheResult, Delta, Frame, PrefillStats, Ticket, TokenOut, Verified};
 
-use crate::event::{Host, Life, LinkNo, SpanJob};
+use crate::event::{Host, Life};
 use crate::world::World;
+use millrace_scheduler::node::SpanJob;
+use millrace_types::ids::LinkNo;
 
 /// Events between two looks at the whole world, at least.
 const LOOK_EVERY: u64 = 64;
@@ -82,22 +84,18 @@ impl Watch {
 
     /// A process, which is `node` in its incarnation, says something.
     pub fn says(&mut self, process: Process, node: Option<(NodeId, Epoch)>, preempts: bool, frame: &Frame) {
-        let message = match frame {
-            Frame::ScoredToken(scored) => return self.token(process, node, preempts, &scored.token),
-            Frame::Message(message) => message,
-            _ => return,
-        };
-        match message {
-            Message::Granted(granted) => {
+        match frame {
+            Frame::ScoredToken(scored) => self.token(process, node, preempts, &scored.token),
+            Frame::Granted(granted) => {
                 let Some(seen) = self.attempts.get_mut(&granted.attempt) else { return };
                 assert_eq!(seen.decode, node, "I5: {} is granted by another incarnation than its ticket's", granted.attempt);
                 (seen.granted, seen.credit_bytes) = (Some(granted.generation), granted.credit_bytes);
             }
-            Message::Credit { attempt, bytes } => {
+            Frame::Credit { attempt, bytes } => {
                 self.attempts.get_mut(attempt).into_iter().for_each(|seen| seen.credit_bytes = seen.credit_bytes.max(*bytes));
             }
             // What stands is not sent again; how much of it counts as sent, only the sender knows.
-            Message::Resumed(resumed) => {
+            Frame::Resumed(resumed) => {
                 self.resumed += 1;
                 let seen = self.attempts.get_mut(&resumed.attempt).into_iter();
                 seen.for_each(|seen| (seen.credit_bytes, seen.sent_bytes) = (resumed.credit_bytes, 0));
@@ -225,7 +223,7 @@ fn since<K: Ord + Copy>(known: &mut BTreeMap<K, Time>, now: Time, are: Vec<K>) {
 
 /// How far each node's reports are applied, before an entry.
 pub fn applied(cluster: &Cluster) -> BTreeMap<(NodeId, Epoch), u64> {
-    let tally = |n: &millrace_core::cluster::Node| Some(((n.node, n.epoch), cluster.holders().tally(n.node)?.seq));
+    let tally = |n: &millrace_cluster::cluster::Node| Some(((n.node, n.epoch), cluster.holders().tally(n.node)?.seq));
     cluster.nodes().filter_map(tally).collect()
 }
 

@@ -1,10 +1,10 @@
-//! The whole cluster in one thread and one seed: the machines of `millrace-core` as they are, with shells, a network, clocks and an
+//! The whole cluster in one thread and one seed: the real state machines, with shells, a network, clocks and an
 //! engine that exist only here. Time is virtual; every delay, fault and request is drawn from the seed, so a failure repeats.
 //!
 //! What is real: `node` with all that is in it (`batch`, `transfer`, `publish`), `cluster`, `holders`, `route`, the replicated log
 //! (`millrace-log`: raft-rs, its files, its snapshots) of three replicas over disks that lose what was not synced, and the coordinator's
 //! machines (`millrace_control::drive`: requests, links to nodes, duties, cache reports). Every frame goes through the
-//! real codec at its link's protocol version (`wire`).
+//! real codec (`wire`).
 //! What is modelled: the shell of a node (`node`), links and KV streams (`net`;
 //! in some worlds they are real QUIC, `quic`), how a proposal reaches the leader (`replica`), clients' proxies (`gateway`), the file system under the real storage driver (`storage`), KV memory
 //! and the arithmetic of the `checksum` engine (`memory`, `logits`), so that a lost, stale or misplaced cell changes an answer.

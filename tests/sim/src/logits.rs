@@ -7,10 +7,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use millrace_core::engine::{MaskJob, RowOptions, SampledToken, StepInput, StepOutput, TokenMask};
-use millrace_core::ids::{AttemptId, TokenId};
-use millrace_core::message::{LogitsOptions, Logprobs, Options, Scores};
-use millrace_core::sampling::mix;
+use millrace_types::engine::{MaskJob, RowOptions, SampledToken, StepInput, StepOutput, TokenMask};
+use millrace_types::ids::{AttemptId, TokenId};
+use millrace_types::message::{LogitsOptions, Logprobs, Options, Scores};
+use millrace_types::sampling::mix;
 
 use crate::event::Client;
 use crate::gateway::client;
@@ -48,8 +48,8 @@ fn mask(output: &[TokenId]) -> TokenMask {
 
 /// The scores that must arrive with token `index` of an answer.
 pub fn scores(id: Client, logits: &LogitsOptions, prompt: &[TokenId], index: u32, token: TokenId) -> Scores {
-    let mut scores = Scores::default();
-    scores.token = logits.logprobs.map(|top| logprobs(id, top, prompt.len() as u32 + index, token));
+    let mut scores =
+        Scores { token: logits.logprobs.map(|top| logprobs(id, top, prompt.len() as u32 + index, token)), ..Default::default() };
     if let Some(top) = logits.prompt_logprobs.filter(|_| index == 0) {
         scores.prompt = (1..).zip(&prompt[1..]).map(|(position, token)| logprobs(id, top, position, *token)).collect();
     }

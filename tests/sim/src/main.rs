@@ -151,7 +151,6 @@ fn migrate(seed: u64, steps: u64) -> String {
     use millrace_sim::migration::{self, Party, Stage};
     let (tokens, paused) = (migration::run_drain(seed), migration::run_faults(seed, steps));
     Stage::ALL.into_iter().for_each(|stage| Party::ALL.into_iter().for_each(|party| migration::run_kill(seed, stage, party)));
-    [Party::Source, Party::Target].into_iter().for_each(|party| migration::run_released(seed, party));
     migration::run_relief(seed);
     migration::run_deadline(seed);
     _ = migration::run_full_target(seed);

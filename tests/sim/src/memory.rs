@@ -7,13 +7,13 @@
 
 use std::collections::BTreeSet;
 
-use millrace_core::engine::StepRow;
-use millrace_core::identity::cell_digest;
-use millrace_core::ids::{AttemptId, BlockHash, RequestId, Slot, TokenId};
-use millrace_core::layout::{KvLayout, Windows};
-use millrace_core::message::LogitsOptions;
-use millrace_core::pool::{PageOp, Resident};
-use millrace_core::sampling::{Sampling, mix, uniform};
+use millrace_scheduler::pool::{PageOp, Resident};
+use millrace_types::engine::StepRow;
+use millrace_types::identity::cell_digest;
+use millrace_types::ids::{AttemptId, BlockHash, RequestId, Slot, TokenId};
+use millrace_types::layout::{KvLayout, Windows};
+use millrace_types::message::LogitsOptions;
+use millrace_types::sampling::{Sampling, mix, uniform};
 
 use crate::callers::Caller;
 use crate::logits::penalty;
@@ -186,7 +186,7 @@ pub fn token(layers: &[u64], vocab: u32, sampling: &Sampling, position: u32) -> 
     RESERVED_TOKENS + (hash % u64::from(vocab - RESERVED_TOKENS)) as TokenId
 }
 
-/// Digest of a cell, as `millrace-core` names it.
+/// Digest of a cell, as `millrace-scheduler` names it.
 pub fn digest(name: &BlockHash, layer: u16, words: &[u64]) -> u64 {
     let bytes: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
     cell_digest(name, layer, &bytes)

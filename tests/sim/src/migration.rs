@@ -1,13 +1,12 @@
 //! Worlds with a script for a live migration, and the checks of those in every world.
 //!
 //! I20: an undisturbed live migration computes nothing again and counts as no fault, and its sequence decodes during the copy.
-//! No node hears of one unless it has reported that it can. I2 and I4 check the tokens, whoever dies meanwhile.
+//! I2 and I4 check the tokens, whoever dies meanwhile.
 
-use millrace_core::cluster::{NodeState, Setting};
-use millrace_core::ids::{AttemptId, TokenId};
-use millrace_core::layout::KvLayout;
-use millrace_core::message::{Frame, Message, Migration, ModelIdentity, StepTimes};
-use millrace_core::version::Version;
+use millrace_cluster::cluster::{NodeState, Setting};
+use millrace_types::ids::{AttemptId, TokenId};
+use millrace_types::layout::KvLayout;
+use millrace_types::message::{Frame, Migration, ModelIdentity, StepTimes};
 
 use crate::event::{Act, Client, Event, Host, ReplicaEvent};
 use crate::gateway::{End, client};
@@ -25,7 +24,6 @@ const ANSWER_TOKENS: u32 = 200;
 
 /// What a node has just done for a migrating sequence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Stage {
     /// The source has asked for a target.
     Next,
@@ -53,7 +51,6 @@ impl Stage {
 
 /// Who takes part in a migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Party {
     /// The node that the sequence leaves.
     Source,
@@ -75,8 +72,6 @@ pub(crate) struct Migrations {
     stages: Vec<(Stage, Client)>,
     /// Tokens that attempts after the first have computed before their first token.
     recomputed: Vec<(Client, u32)>,
-    /// A node of the last release.
-    released: Option<Host>,
     /// A node whose reports say that it misses the TPOT SLO.
     slow: Option<Host>,
 }
@@ -138,28 +133,13 @@ pub fn run_relief(seed: u64) {
     world.assert_moved_live(client, source);
 }
 
-/// A drain in which the source or the target is of the last release.
-///
-/// # Panics
-/// When the sequence does not move by stopping first.
-pub fn run_released(seed: u64, party: Party) {
-    let _repeat = Repeat(format!("--migration --seed {seed}"));
-    let [source, target] = DECODE_HOSTS;
-    let mut world = World::quiet(seed, false, Some(if party == Party::Source { source } else { target }));
-    let client = world.ask_on(source, &[60])[0];
-    world.drain_node(source, seed);
-    world.finish(&[client]);
-    assert_eq!(world.gateway.broken.get("drained"), Some(&1), "it moves once");
-    assert!(world.migrations().clients(Stage::Offered).is_empty() && world.gateway.requests[&client].faults() == 0);
-}
-
 /// A node gets SIGTERM under four sequences, and is killed when two have moved.
 ///
 /// # Panics
 /// When those are not the longest.
 pub fn run_deadline(seed: u64) {
     let _repeat = Repeat(format!("--migration --seed {seed}"));
-    let (mut world, source) = (World::quiet(seed, false, None), DECODE_HOSTS[0]);
+    let (mut world, source) = (World::quiet(seed, false), DECODE_HOSTS[0]);
     let clients = world.ask_on(source, &[150, 450, 50, 300]);
     let longest_first = [1, 3, 0, 2].map(|at| clients[at]);
     world.stop(source);
@@ -181,7 +161,7 @@ pub fn run_deadline(seed: u64) {
 pub fn run_full_target(seed: u64) -> String {
     let _repeat = Repeat(format!("--migration --seed {seed}"));
     // The pool holds a whole sequence for each row, so none is preempted.
-    let (mut world, [source, target]) = (World::quiet_with_slots(seed, 1201, None), DECODE_HOSTS);
+    let (mut world, [source, target]) = (World::quiet_with_slots(seed, 1201), DECODE_HOSTS);
     let mut clients = world.ask_for_on(target, &[20; 6], 380);
     clients.extend(world.ask_for_on(source, &[20; 5], 380));
     world.stalls.stall_max_us = Some(500_000);
@@ -226,33 +206,33 @@ fn other(host: Host) -> Host {
 
 impl World {
     /// A world without faults or clients. The seed decides about windows, block size, page size and each node's pipeline.
-    fn quiet(seed: u64, is_elastic: bool, released: Option<Host>) -> Self {
-        Self::quiet_with_slots(seed, if is_elastic { 602 } else { 601 }, released)
+    fn quiet(seed: u64, is_elastic: bool) -> Self {
+        Self::quiet_with_slots(seed, if is_elastic { 602 } else { 601 })
     }
 
-    fn quiet_with_slots(seed: u64, slots: u32, released: Option<Host>) -> Self {
+    fn quiet_with_slots(seed: u64, slots: u32) -> Self {
         let mut random = Random::new(seed);
         let drawn = Plan::draw(&mut random);
         let block_tokens = drawn.model.layout.block_tokens.max(4);
         let layout = KvLayout { layers: 2, block_tokens, kv_heads: random.pick(&[32, 128]), head_dim: 1024, ..drawn.model.layout };
         let model = ModelIdentity { layout, ..drawn.model.clone() };
-        let mut plan = Plan { model, slots, faults: Faults::NONE, versions: vec![Version::MAX; REPLICAS + 4], ..drawn };
+        let mut plan = Plan { model, slots, faults: Faults::NONE, ..drawn };
         (plan.batch.block_tokens, plan.batch.slots, plan.batch.fingerprint) = (block_tokens, slots, plan.model.fingerprint());
         (plan.batch.step_tokens_max, plan.batch.rows_max, plan.batch.waiting_max) = (64, 8, 8);
         (plan.delay_us, plan.task_us, plan.turn_us, plan.layer_us) = ((200, 1_000), (0, 100), (0, 150), (2_000, 3_000));
         (plan.live_max, plan.orders_us, plan.own_slo, plan.whole, plan.prioritized) = (0, 0, 0, 0, 0);
-        (plan.quic, plan.mixed, plan.rolls, plan.split_bias, plan.slo_ms) = (None, false, false, 100_000, 30_000);
+        (plan.quic, plan.rolls, plan.split_bias, plan.slo_ms) = (None, false, 100_000, 30_000);
         (plan.sync_us, plan.operator_gap_us, plan.vocab) = ((100, 1_000), (1 << 40, 1 << 40), 1000);
         (plan.request_gap_us, plan.window) = ((1 << 40, 1 << 40), (seed / 2 % 2 == 1).then_some(24));
         let mut world = Self::of_plan(plan, random, false);
-        world.migrations = Some(Migrations { released, ..Migrations::default() });
+        world.migrations = Some(Migrations::default());
         world.run_for(WARM_UP_US);
         world
     }
 
     /// Such a world with one request, and the host that decodes it.
     fn decoding(seed: u64, is_elastic: bool) -> (Self, Client, Host) {
-        let (mut world, source) = (Self::quiet(seed, is_elastic, None), DECODE_HOSTS[0]);
+        let (mut world, source) = (Self::quiet(seed, is_elastic), DECODE_HOSTS[0]);
         if is_elastic {
             world.tell_replica(0, ReplicaEvent::Operator(0, Asked::Write(Setting::SloTpot, 30_000)));
         }
@@ -324,11 +304,6 @@ impl World {
         self.migrations.as_mut().expect("this world records its migrations")
     }
 
-    /// Whether the node on a host is of this release, and so reports its abilities.
-    pub(crate) fn is_current(&self, host: Host) -> bool {
-        self.hosts[host].version >= Version::V4 && self.migrations.as_ref().is_none_or(|own| own.released != Some(host))
-    }
-
     /// A node does something.
     pub(crate) fn watch_migration(&mut self, host: Host, act: &Act) {
         let coverage = &mut self.gateway.placements.coverage;
@@ -343,8 +318,8 @@ impl World {
             Act::Send(_, Frame::Precopied(attempt, Some(_))) => (Stage::Copied, attempt),
             Act::Send(_, Frame::Migration(attempt, Migration::Paused)) => (Stage::Paused, attempt),
             Act::Send(_, Frame::OpenTransfer(open)) => (Stage::Opened, &open.assignment.ticket.attempt),
-            Act::Send(_, Frame::Message(Message::Fin(fin))) => (Stage::Sent, &fin.attempt),
-            Act::Send(_, Frame::Message(Message::Received { attempt })) => (Stage::Received, attempt),
+            Act::Send(_, Frame::Fin(fin)) => (Stage::Sent, &fin.attempt),
+            Act::Send(_, Frame::Received { attempt }) => (Stage::Received, attempt),
             Act::Send(_, Frame::ScoredToken(scored)) if scored.token.attempt.attempt > 0 => {
                 let (attempt, cached) = (scored.token.attempt, scored.token.prefill.as_ref().map(|stats| stats.cached_tokens));
                 let recomputed = tokens(&attempt).zip(cached).map(|(tokens, cached)| (client(attempt.request), tokens - cached));
@@ -355,16 +330,13 @@ impl World {
         migrations.stages.push((stage, client(attempt.request)));
     }
 
-    /// A frame arrives at a host from `peer`. Changes the reports of the slow node.
-    pub(crate) fn migration_frame(&self, (host, peer): (Host, Option<Host>), frame: &mut Frame) {
-        match frame {
-            Frame::Migration(..) | Frame::Precopy(_) | Frame::PrecopyEnd(_) if host >= REPLICAS => {
-                assert!(self.is_current(host), "I20: {} does not know {frame:?}", self.hosts[host].name);
-            }
-            Frame::Work(work, _) if peer.is_some() && self.migrations.as_ref().is_some_and(|own| own.slow == peer) => {
-                (work.sequences, work.times) = (2, StepTimes::linear(60_000_000, 100, 25));
-            }
-            _ => {}
+    /// A frame arrives from `peer`. Changes the reports of the slow node.
+    pub(crate) fn migration_frame(&self, peer: Option<Host>, frame: &mut Frame) {
+        if let Frame::Work(work, _) = frame
+            && peer.is_some()
+            && self.migrations.as_ref().is_some_and(|own| own.slow == peer)
+        {
+            (work.sequences, work.times) = (2, StepTimes::linear(60_000_000, 100, 25));
         }
     }
 }

@@ -9,10 +9,7 @@ use std::collections::BTreeMap;
 use std::panic::{self, PanicHookInfo, catch_unwind};
 
 use anstream::println;
-use millrace_core::planted::{
-    Bug, OperationBug, QueueBug, RoleBug, ScheduleBug, TierBug, plant, plant_operation, plant_queue, plant_role, plant_schedule,
-    plant_tier,
-};
+use millrace_types::planted::{Area, Bug, plant};
 
 use crate::fairness::{deadlines, mixed};
 use crate::{Options, fairness, operations, run};
@@ -82,81 +79,73 @@ const fn breaks(bug: Bug) -> &'static [&'static str] {
         Bug::DigestAlwaysSame | Bug::RestartKeepsEpoch | Bug::EpochIgnored => &["I6"],
         Bug::LeaseEndless | Bug::DeadKeepsBlocks => &["cluster.rs"],
         Bug::SnapshotForgetsSeq | Bug::StaleRead | Bug::EarlyAck => &["I6"],
+        // A bug without an invariant is never found.
+        _ => &[],
     }
 }
 
 /// Whether a bug costs only hits, so that it takes the worlds of [`crate::tiers::histories`] to show it.
-const fn misses_hits(bug: TierBug) -> bool {
+const fn misses_hits(bug: Bug) -> bool {
     matches!(
         bug,
-        TierBug::HolderSendsWhatFits
-            | TierBug::FetchExcusesTooMuch
-            | TierBug::UnwrittenEvicted
-            | TierBug::DeletionEndsLoads
-            | TierBug::LoadEndsAtGap
-            | TierBug::PausedHistoryDropped
-            | TierBug::DrainEndsAtSilence
-            | TierBug::RestartNotAwaited
-            | TierBug::DiskHistoryDropped
+        Bug::HolderSendsWhatFits
+            | Bug::FetchExcusesTooMuch
+            | Bug::UnwrittenEvicted
+            | Bug::DeletionEndsLoads
+            | Bug::LoadEndsAtGap
+            | Bug::PausedHistoryDropped
+            | Bug::DrainEndsAtSilence
+            | Bug::RestartNotAwaited
+            | Bug::DiskHistoryDropped
     ) || explains_falsely(bug)
 }
 
 /// Whether a bug only makes a gateway state a false cause for a miss.
-const fn explains_falsely(bug: TierBug) -> bool {
+const fn explains_falsely(bug: Bug) -> bool {
     matches!(
         bug,
-        TierBug::MoveCalledEviction
-            | TierBug::DeletionCalledEviction
-            | TierBug::ShortLoadCalledEviction
-            | TierBug::LostNodePassedOver
-            | TierBug::LostHistoryCalledNew
+        Bug::MoveCalledEviction
+            | Bug::DeletionCalledEviction
+            | Bug::ShortLoadCalledEviction
+            | Bug::LostNodePassedOver
+            | Bug::LostHistoryCalledNew
     )
 }
 
 /// Whether a bug costs only the hits of models with windows or states, which the worlds of [`crate::tiers::places`] check.
-const fn loses_states(bug: TierBug) -> bool {
-    matches!(bug, TierBug::BreakpointIgnored | TierBug::MarkedStateSuperseded)
+const fn loses_states(bug: Bug) -> bool {
+    matches!(bug, Bug::BreakpointIgnored | Bug::MarkedStateSuperseded)
 }
 
 /// A planted bug, and with it the kind of world that shows it.
 #[derive(Clone, Copy)]
-enum Mutant {
-    Cluster(Bug),
-    Tier(TierBug),
-    Role(RoleBug),
-    Queue(QueueBug),
-    Schedule(ScheduleBug),
-    Operation(OperationBug),
-}
+struct Mutant(Area, Bug);
 
 /// The world that shows a bug of routine operations, and what it may break first.
-const fn operation_world(bug: OperationBug) -> (operations::Scenario, &'static [&'static str]) {
+const fn operation_world(bug: Bug) -> (operations::Scenario, &'static [&'static str]) {
     match bug {
-        OperationBug::SwitchWithoutNodes => (operations::rollout_without_a_gpu, &["I26"]),
-        OperationBug::SwitchAtLastNode => (operations::rollout, &["I26"]),
-        OperationBug::WrongWeightsReady | OperationBug::HeldWithoutRollout => (operations::wrong_weights, &["I27"]),
-        OperationBug::StandbyTakesOver => (operations::restart_beside_a_trial, &["I27"]),
-        OperationBug::RolloutNotAwaited => (operations::rollout_without_a_spare, &["I26"]),
-        OperationBug::UnconfirmedRefused => (operations::slow_quorum, &["I26"]),
-        OperationBug::LagIgnored | OperationBug::HungLeaderStays => (operations::hung_disk, &["I28"]),
-        OperationBug::HeartbeatsAwaitSync => (operations::slow_syncs, &["I28"]),
-        OperationBug::HeartbeatsByTicks => (operations::starved_leader, &["I28"]),
-        OperationBug::SilentLeaderKept => (operations::learner_without_a_quorum, &["I28"]),
-        OperationBug::OvertakenRequestKept => (operations::stalls, &["held.rs"]),
-        OperationBug::RolesCountedTogether | OperationBug::FastPoolNotHeld => (operations::pool_without_a_gpu, &["I26"]),
-        OperationBug::StaleRemovalObeyed => (operations::adapter_and_replay, &["I33"]),
-        OperationBug::ReadyWithoutAdapters => (operations::adapter_in_a_rollout, &["I33"]),
-        OperationBug::UsageCountedTwice => (operations::usage_and_restarts, &["I34"]),
+        Bug::SwitchWithoutNodes => (operations::rollout_without_a_gpu, &["I26"]),
+        Bug::SwitchAtLastNode => (operations::rollout, &["I26"]),
+        Bug::WrongWeightsReady | Bug::HeldWithoutRollout => (operations::wrong_weights, &["I27"]),
+        Bug::StandbyTakesOver => (operations::restart_beside_a_trial, &["I27"]),
+        Bug::RolloutNotAwaited => (operations::rollout_without_a_spare, &["I26"]),
+        Bug::UnconfirmedRefused => (operations::slow_quorum, &["I26"]),
+        Bug::LagIgnored | Bug::HungLeaderStays => (operations::hung_disk, &["I28"]),
+        Bug::HeartbeatsAwaitSync => (operations::slow_syncs, &["I28"]),
+        Bug::HeartbeatsByTicks => (operations::starved_leader, &["I28"]),
+        Bug::SilentLeaderKept => (operations::learner_without_a_quorum, &["I28"]),
+        Bug::OvertakenRequestKept => (operations::stalls, &["held.rs"]),
+        Bug::RolesCountedTogether | Bug::FastPoolNotHeld => (operations::pool_without_a_gpu, &["I26"]),
+        Bug::StaleRemovalObeyed => (operations::adapter_and_replay, &["I33"]),
+        Bug::ReadyWithoutAdapters => (operations::adapter_in_a_rollout, &["I33"]),
+        Bug::UsageCountedTwice => (operations::usage_and_restarts, &["I34"]),
         _ => (operations::stalls, &["I29"]),
     }
 }
 
 impl Mutant {
     fn all() -> impl Iterator<Item = Self> {
-        let (tiers, queues) = (TierBug::ALL.iter().copied().map(Self::Tier), QueueBug::ALL.iter().copied().map(Self::Queue));
-        let queues = queues.chain(ScheduleBug::ALL.iter().copied().map(Self::Schedule));
-        let queues = queues.chain(OperationBug::ALL.iter().copied().map(Self::Operation));
-        Bug::ALL.iter().copied().map(Self::Cluster).chain(tiers).chain(queues).chain(RoleBug::ALL.iter().copied().map(Self::Role))
+        Bug::ALL.iter().map(|bug| Self(bug.area(), *bug))
     }
 
     /// The bugs whose names contain one of the comma-separated words.
@@ -166,45 +155,38 @@ impl Mutant {
 
     /// Its name, and what is done wrong.
     fn describe(self) -> (String, &'static str) {
-        match self {
-            Self::Cluster(bug) => (format!("{bug:?}"), bug.what()),
-            Self::Tier(bug) => (format!("{bug:?}"), bug.what()),
-            Self::Role(bug) => (format!("{bug:?}"), bug.what()),
-            Self::Queue(bug) => (format!("{bug:?}"), bug.what()),
-            Self::Schedule(bug) => (format!("{bug:?}"), bug.what()),
-            Self::Operation(bug) => (format!("{bug:?}"), bug.what()),
-        }
+        (format!("{:?}", self.1), self.1.what())
     }
 
     const fn breaks(self) -> &'static [&'static str] {
         match self {
-            Self::Cluster(bug) => breaks(bug),
-            Self::Tier(TierBug::LoadGateLeftOpen) => &["I1", "I2", "I5"],
-            Self::Tier(TierBug::ServedFreedEarly) => &["I5"],
-            Self::Tier(TierBug::DiskLossUnsaid | TierBug::WithdrawalUnsaid) => &["I6"],
-            Self::Tier(TierBug::EvictionMissesDisk | TierBug::MissedEvictionIgnored) => &["I8"],
-            Self::Tier(TierBug::RemovalOvertakesWrite) => &["I6", "I8"],
+            Self(Area::Cluster, bug) => breaks(bug),
+            Self(Area::Tier, Bug::LoadGateLeftOpen) => &["I1", "I2", "I5"],
+            Self(Area::Tier, Bug::ServedFreedEarly) => &["I5"],
+            Self(Area::Tier, Bug::DiskLossUnsaid | Bug::WithdrawalUnsaid) => &["I6"],
+            Self(Area::Tier, Bug::EvictionMissesDisk | Bug::MissedEvictionIgnored) => &["I8"],
+            Self(Area::Tier, Bug::RemovalOvertakesWrite) => &["I6", "I8"],
             // The store takes each result for that of its oldest write, so its counts of blocks go wrong.
-            Self::Tier(TierBug::RenamedOutOfOrder) => &["I2", "I6", "I8", "writes.rs", "groups.rs"],
-            Self::Tier(TierBug::ReadOvertakesWrite) => &["I6"],
-            Self::Tier(TierBug::QuotaIgnored) => &["index.rs"],
-            Self::Tier(TierBug::ListingTakenForSnapshot) => &["I13"],
-            Self::Tier(bug) if explains_falsely(bug) => &["I23"],
-            Self::Tier(bug) if misses_hits(bug) || loses_states(bug) => &["I22"],
-            Self::Tier(_) => &["I2"],
-            Self::Role(_) => &["I17"],
-            Self::Queue(QueueBug::SessionsThrash | QueueBug::SessionsUnshared | QueueBug::HeldForGood) => &["I15"],
-            Self::Queue(QueueBug::HeldBesideIdleNodes | QueueBug::ReserveUnbounded) => &["I24"],
-            Self::Queue(QueueBug::FullPoolRetried) => &["I25"],
-            Self::Queue(QueueBug::WaitCostsNothing) => &["I30"],
-            Self::Queue(QueueBug::ReservationIgnored | QueueBug::ReservationsLocal) => &["I31"],
-            Self::Queue(QueueBug::ReservedTooEarly | QueueBug::WaitingTurnUnheard) => &["I31"],
-            Self::Queue(QueueBug::FlexLocal) => &["I32"],
-            Self::Queue(QueueBug::WindowLeaks) => &["I14", "I30"],
-            Self::Queue(_) => &["I14"],
-            Self::Schedule(ScheduleBug::StoppedWithoutTarget) => &["I21"],
-            Self::Schedule(_) => &["I19"],
-            Self::Operation(bug) => operation_world(bug).1,
+            Self(Area::Tier, Bug::RenamedOutOfOrder) => &["I2", "I6", "I8", "writes.rs", "groups.rs"],
+            Self(Area::Tier, Bug::ReadOvertakesWrite) => &["I6"],
+            Self(Area::Tier, Bug::QuotaIgnored) => &["index.rs"],
+            Self(Area::Tier, Bug::ListingTakenForSnapshot) => &["I13"],
+            Self(Area::Tier, bug) if explains_falsely(bug) => &["I23"],
+            Self(Area::Tier, bug) if misses_hits(bug) || loses_states(bug) => &["I22"],
+            Self(Area::Tier, _) => &["I2"],
+            Self(Area::Role, _) => &["I17"],
+            Self(Area::Queue, Bug::SessionsThrash | Bug::SessionsUnshared | Bug::HeldForGood) => &["I15"],
+            Self(Area::Queue, Bug::HeldBesideIdleNodes | Bug::ReserveUnbounded) => &["I24"],
+            Self(Area::Queue, Bug::FullPoolRetried) => &["I25"],
+            Self(Area::Queue, Bug::WaitCostsNothing) => &["I30"],
+            Self(Area::Queue, Bug::ReservationIgnored | Bug::ReservationsLocal) => &["I31"],
+            Self(Area::Queue, Bug::ReservedTooEarly | Bug::WaitingTurnUnheard) => &["I31"],
+            Self(Area::Queue, Bug::FlexLocal) => &["I32"],
+            Self(Area::Queue, Bug::WindowLeaks) => &["I14", "I30"],
+            Self(Area::Queue, _) => &["I14"],
+            Self(Area::Schedule, Bug::StoppedWithoutTarget) => &["I21"],
+            Self(Area::Schedule, _) => &["I19"],
+            Self(Area::Operation, bug) => operation_world(bug).1,
         }
     }
 
@@ -212,86 +194,58 @@ impl Mutant {
     fn world(self) -> (&'static str, Option<fairness::Scenario>) {
         match self {
             _ if scripts::of(self).is_some() => (self.describe().1, None),
-            Self::Operation(bug) => (bug.what(), None),
-            Self::Cluster(_) | Self::Role(_) => ("cluster", None),
-            Self::Tier(bug) if misses_hits(bug) => ("histories", None),
-            Self::Tier(TierBug::ReadOvertakesWrite) => ("storage driver", None),
-            Self::Tier(bug) if loses_states(bug) => ("places", None),
-            Self::Tier(_) => ("tiers", None),
-            Self::Queue(QueueBug::LightWaits) => ("light tenant", Some(fairness::light_tenant)),
-            Self::Queue(QueueBug::LongPromptStarves) => ("starvation", Some(fairness::starvation)),
-            Self::Queue(QueueBug::WindowLeaks) => ("impatience", Some(fairness::impatience)),
-            Self::Queue(QueueBug::SessionsThrash) => ("sessions", Some(fairness::sessions)),
-            Self::Queue(QueueBug::SessionsUnshared | QueueBug::HeldForGood) => {
-                ("two tenants", Some(fairness::sessions_of_two_tenants))
-            }
-            Self::Queue(QueueBug::HeldBesideIdleNodes) => ("idle nodes", Some(fairness::idle_nodes)),
-            Self::Queue(QueueBug::ReserveUnbounded) => ("large tool results", Some(fairness::large_tool_results)),
-            Self::Queue(QueueBug::FullPoolRetried) => ("full decode pools", Some(crate::tiers::histories::full_pools::burst)),
-            Self::Queue(QueueBug::WaitCostsNothing) => ("a full node beside a free one", Some(mixed::full_beside_free)),
-            Self::Queue(QueueBug::ReservationIgnored | QueueBug::ReservationsLocal) => {
+            Self(Area::Operation, bug) => (bug.what(), None),
+            Self(Area::Cluster, _) | Self(Area::Role, _) => ("cluster", None),
+            Self(Area::Tier, bug) if misses_hits(bug) => ("histories", None),
+            Self(Area::Tier, Bug::ReadOvertakesWrite) => ("storage driver", None),
+            Self(Area::Tier, bug) if loses_states(bug) => ("places", None),
+            Self(Area::Tier, _) => ("tiers", None),
+            Self(Area::Queue, Bug::LightWaits) => ("light tenant", Some(fairness::light_tenant)),
+            Self(Area::Queue, Bug::LongPromptStarves) => ("starvation", Some(fairness::starvation)),
+            Self(Area::Queue, Bug::WindowLeaks) => ("impatience", Some(fairness::impatience)),
+            Self(Area::Queue, Bug::SessionsThrash) => ("sessions", Some(fairness::sessions)),
+            Self(Area::Queue, Bug::SessionsUnshared | Bug::HeldForGood) => ("two tenants", Some(fairness::sessions_of_two_tenants)),
+            Self(Area::Queue, Bug::HeldBesideIdleNodes) => ("idle nodes", Some(fairness::idle_nodes)),
+            Self(Area::Queue, Bug::ReserveUnbounded) => ("large tool results", Some(fairness::large_tool_results)),
+            Self(Area::Queue, Bug::FullPoolRetried) => ("full decode pools", Some(crate::tiers::histories::full_pools::burst)),
+            Self(Area::Queue, Bug::WaitCostsNothing) => ("a full node beside a free one", Some(mixed::full_beside_free)),
+            Self(Area::Queue, Bug::ReservationIgnored | Bug::ReservationsLocal) => {
                 ("a large prompt among small ones", Some(mixed::large_among_small))
             }
-            Self::Queue(QueueBug::ReservedTooEarly) => ("small prompts beside large ones", Some(mixed::small_beside_large)),
-            Self::Queue(QueueBug::WaitingTurnUnheard) => ("a turn that waits", Some(mixed::waiting_turn)),
-            Self::Queue(QueueBug::FlexLocal) => ("flex work at another gateway", Some(mixed::flex_elsewhere)),
-            Self::Queue(QueueBug::ChargesLocal) => ("tenants at different gateways", Some(mixed::tenants_apart)),
-            Self::Queue(QueueBug::StepsUnshared) => ("shared steps", Some(mixed::shared_steps)),
-            Self::Queue(_) => ("weights", Some(fairness::weights)),
-            Self::Schedule(ScheduleBug::NobodyYields) => ("yielding", Some(deadlines::yielding)),
-            Self::Schedule(ScheduleBug::RefusalForgotten) => ("long prompts", Some(deadlines::long_prompts)),
-            Self::Schedule(ScheduleBug::LateRefused) => ("serving late", Some(deadlines::serving_late)),
-            Self::Schedule(ScheduleBug::DeadlineBeforeWeight) => ("weights under an SLO", Some(deadlines::weights)),
-            Self::Schedule(ScheduleBug::DecodeOverfilled) => ("a burst of sequences", Some(deadlines::burst)),
-            Self::Schedule(ScheduleBug::StoppedWithoutTarget) => {
+            Self(Area::Queue, Bug::ReservedTooEarly) => ("small prompts beside large ones", Some(mixed::small_beside_large)),
+            Self(Area::Queue, Bug::WaitingTurnUnheard) => ("a turn that waits", Some(mixed::waiting_turn)),
+            Self(Area::Queue, Bug::FlexLocal) => ("flex work at another gateway", Some(mixed::flex_elsewhere)),
+            Self(Area::Queue, Bug::ChargesLocal) => ("tenants at different gateways", Some(mixed::tenants_apart)),
+            Self(Area::Queue, Bug::StepsUnshared) => ("shared steps", Some(mixed::shared_steps)),
+            Self(Area::Queue, _) => ("weights", Some(fairness::weights)),
+            Self(Area::Schedule, Bug::NobodyYields) => ("yielding", Some(deadlines::yielding)),
+            Self(Area::Schedule, Bug::RefusalForgotten) => ("long prompts", Some(deadlines::long_prompts)),
+            Self(Area::Schedule, Bug::LateRefused) => ("serving late", Some(deadlines::serving_late)),
+            Self(Area::Schedule, Bug::DeadlineBeforeWeight) => ("weights under an SLO", Some(deadlines::weights)),
+            Self(Area::Schedule, Bug::DecodeOverfilled) => ("a burst of sequences", Some(deadlines::burst)),
+            Self(Area::Schedule, Bug::StoppedWithoutTarget) => {
                 ("a drain into a full node", Some(crate::migration::run_full_target))
             }
-            Self::Schedule(_) => ("token deadlines", Some(deadlines::tokens)),
+            Self(Area::Schedule, _) => ("token deadlines", Some(deadlines::tokens)),
         }
     }
 
     /// Why a world goes wrong, with the bug or without; `None` when it does not.
     fn wrong(self, planted: bool, seed: u64, steps: u64) -> Option<String> {
-        let outcome = catch_unwind(|| match self {
-            Self::Cluster(bug) => {
-                plant(planted.then_some(bug));
-                match scripts::of(self) {
-                    Some(script) => script(seed),
-                    None => _ = run(Options { seed, steps, trace: false }),
-                }
+        plant(planted.then_some(self.1));
+        let outcome = catch_unwind(|| {
+            if let Some(script) = scripts::of(self) {
+                return script(seed);
             }
-            Self::Role(bug) => {
-                plant_role(planted.then_some(bug));
-                _ = run(Options { seed, steps, trace: false });
-            }
-            // The pool keeps blocks until they are written, so a node seldom reads a file that is being written.
-            Self::Tier(bug @ TierBug::ReadOvertakesWrite) => {
-                plant_tier(planted.then_some(bug));
-                crate::storage_losses::concurrent_jobs(seed);
-            }
-            Self::Tier(bug) => {
-                plant_tier(planted.then_some(bug));
-                if let Some(script) = scripts::of(self) {
-                    script(seed);
-                } else if misses_hits(bug) {
-                    _ = crate::tiers::histories::run(seed, false);
-                } else if loses_states(bug) {
-                    _ = crate::tiers::places::run(seed);
-                } else {
-                    _ = crate::tiers::run(seed, steps);
-                }
-            }
-            Self::Queue(bug) => {
-                plant_queue(planted.then_some(bug));
-                _ = self.world().1.expect("a bug of the queue has a scenario")(seed);
-            }
-            Self::Operation(bug) => {
-                plant_operation(planted.then_some(bug));
-                operation_world(bug).0(seed);
-            }
-            Self::Schedule(bug) => {
-                plant_schedule(planted.then_some(bug));
-                _ = self.world().1.expect("a bug of scheduling has a scenario")(seed);
+            match self {
+                Self(Area::Cluster | Area::Role, _) => _ = run(Options { seed, steps, trace: false }),
+                // The pool keeps blocks until they are written, so a node seldom reads a file that is being written.
+                Self(Area::Tier, Bug::ReadOvertakesWrite) => _ = crate::storage_losses::concurrent_jobs(seed),
+                Self(Area::Tier, bug) if misses_hits(bug) => _ = crate::tiers::histories::run(seed, false),
+                Self(Area::Tier, bug) if loses_states(bug) => _ = crate::tiers::places::run(seed),
+                Self(Area::Tier, _) => _ = crate::tiers::run(seed, steps),
+                Self(Area::Queue | Area::Schedule, _) => _ = self.world().1.expect("a bug of a fleet has a scenario")(seed),
+                Self(Area::Operation, bug) => _ = operation_world(bug).0(seed),
             }
         });
         outcome.err().map(|_| LAST.with(RefCell::take))
@@ -319,11 +273,14 @@ fn check_each(only: &str, mut check: impl FnMut(Mutant) -> Finding) -> bool {
 
 fn find(bug: Mutant, what: &Search, clean: &mut BTreeMap<(&'static str, u64), bool>) -> Finding {
     let mut finding = Finding::default();
-    let is_long = matches!(bug, Mutant::Tier(bug) if misses_hits(bug) || loses_states(bug));
+    let is_long = matches!(bug, Mutant(Area::Tier, bug) if misses_hits(bug) || loses_states(bug));
     let seeds = if is_long { what.seeds.min(HISTORY_SEEDS) } else { what.seeds };
     let enough = |finding: &Finding| finding.seeds >= if finding.first.is_some() { seeds } else { what.seeds_max };
-    let seeds_max =
-        if matches!(bug, Mutant::Queue(_) | Mutant::Schedule(_) | Mutant::Operation(_)) { QUEUE_SEEDS } else { u64::MAX };
+    let seeds_max = if matches!(bug, Mutant(Area::Queue, _) | Mutant(Area::Schedule, _) | Mutant(Area::Operation, _)) {
+        QUEUE_SEEDS
+    } else {
+        u64::MAX
+    };
     while !enough(&finding) && finding.seeds < seeds_max {
         let seed = what.seed + finding.seeds;
         finding.seeds += 1;

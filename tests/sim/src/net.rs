@@ -2,18 +2,19 @@
 //! messages. A link that is cut loses what is on its way, and its ends notice at different times. Nothing is lost or damaged on a
 //! live link, as QUIC promises, but for what a plan damages on purpose.
 
-use millrace_core::ids::{AttemptId, Time};
-use millrace_core::message::{Frame, Message};
-use millrace_core::node::NodeInput;
-use millrace_core::version::Version;
+use millrace_scheduler::node::NodeInput;
+use millrace_types::ids::{AttemptId, Time};
+use millrace_types::message::Frame;
 
-use crate::event::{Event, Host, Life, LinkNo, Said, SpanJob, StreamEvent, StreamNo};
+use crate::event::{Event, Host, Life, Said, StreamEvent, StreamNo};
 use crate::memory::digest;
 use crate::node::Cell;
 use crate::plan::REPLICAS;
 use crate::process::Process;
 use crate::wire;
 use crate::world::World;
+use millrace_scheduler::node::SpanJob;
+use millrace_types::ids::LinkNo;
 
 /// Cells of a stream that arrive at a time.
 const PIECE_CELLS: (u64, u64) = (1, 12);
@@ -85,13 +86,11 @@ impl World {
     /// Puts a frame on a link, if it is open.
     pub(crate) fn send(&mut self, link: LinkNo, from_dialler: bool, frame: Frame) {
         let (delay_us, again) = (self.delay(), self.random.chance(self.plan.faults.repeated));
-        let (version, coverage) = (self.link_versions[&link], &mut self.gateway.placements.coverage);
-        *if version == Version::MAX { &mut coverage.current_frames } else { &mut coverage.older_frames } += 1;
         if self.quic.is_some() {
-            (again && may_come_twice(&frame)).then(|| self.quic_say(link, version, &frame));
-            return self.quic_say(link, version, &frame);
+            (again && may_come_twice(&frame)).then(|| self.quic_say(link, &frame));
+            return self.quic_say(link, &frame);
         }
-        let Some(message) = wire::carry(version, &frame) else { return };
+        let message = wire::carry(&frame);
         let Some(state) = self.links.get_mut(&link).filter(|l| l.open) else { return };
         let last = &mut state.last[usize::from(from_dialler)];
         let at = (self.now.0 + delay_us).max(*last + 1);
@@ -361,9 +360,7 @@ fn damage_one(cells: &mut [Cell], stream: &[Cell], swap: bool) -> bool {
 
 /// Messages that have no effect the second time, by design: they name what is past.
 fn may_come_twice(frame: &Frame) -> bool {
-    let once = |message: &Message| matches!(message, Message::Join(_) | Message::Leave { .. } | Message::Forward { .. });
-    match frame {
-        Frame::Message(message) => !once(message),
-        _ => !matches!(frame, Frame::Assignment(_) | Frame::OpenTransfer(_) | Frame::FetchRequest(_) | Frame::Indexing),
-    }
+    let is_once = matches!(frame, Frame::Join(_) | Frame::Leave { .. } | Frame::Forward { .. } | Frame::Indexing);
+    let begins_work = matches!(frame, Frame::Assignment(_) | Frame::OpenTransfer(_) | Frame::FetchRequest(_));
+    !is_once && !begins_work
 }

@@ -1,25 +1,26 @@
 //! The simulated shell of a node: events go in, acts come out, and between them is the machine that processes run too
-//! (`millrace_core::node`). It keeps what the machine leaves to its shell: KV memory, the engine's step, the gates that streams ask.
+//! (`millrace_scheduler::node`). It keeps what the machine leaves to its shell: KV memory, the engine's step, the gates that streams ask.
 
 mod beside;
 mod direct_reads;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use millrace_core::engine::{GroupState, MaskJob, StepInput};
-use millrace_core::ids::{AttemptId, Time, TokenId};
-use millrace_core::message::{Assignment, Frame, Message, NodeDetails};
-use millrace_core::node::{self, NodeInput, NodeOutput, NodeSetup, Note};
-use millrace_core::speculate::Speculation;
-use millrace_core::transfer::gate::Gate;
+use millrace_scheduler::node::{self, NodeInput, NodeOutput, NodeSetup, Note};
+use millrace_scheduler::transfer::gate::Gate;
+use millrace_types::engine::{GroupState, MaskJob, StepInput};
+use millrace_types::ids::{AttemptId, Time, TokenId};
+use millrace_types::message::{Assignment, Frame, NodeDetails};
+use millrace_types::speculate::Speculation;
 
 pub use beside::Cell;
 
-use crate::event::{Act, LinkNo, TierAct};
+use crate::event::{Act, TierAct};
 use crate::logits::Processors;
 use crate::memory::Memory;
 use crate::plan::Plan;
 use crate::storage::copied_slots;
+use millrace_types::ids::LinkNo;
 
 /// Events told before the machine has its turn.
 const EVENTS_PER_TURN: usize = 256;
@@ -84,7 +85,7 @@ pub struct Node {
     aborted: BTreeSet<(LinkNo, AttemptId)>,
     /// Attempts that were cancelled in this turn while they were known, for the watcher.
     pub ended: Vec<AttemptId>,
-    /// What it tells each coordinator about itself; `None` for an older release.
+    /// What it tells each coordinator about itself; `None` in worlds whose requests pass no router.
     pub details: Option<NodeDetails>,
     /// Turns that are left out between two checks of the machine, each of which walks the whole pool and disk index.
     pub unchecked_turns: u32,
@@ -193,8 +194,8 @@ impl Node {
                 continue; // a load, not a KV transfer
             }
             let last = |act: &Act| {
-                let of = |message: &Message| matches!(message, Message::Received { attempt: a } | Message::Abort { attempt: a, .. } if *a == attempt);
-                matches!(act, Act::Send(to, Frame::Message(message)) if *to == link && of(message))
+                let of = |message: &Frame| matches!(message, Frame::Received { attempt: a } | Frame::Abort { attempt: a, .. } if *a == attempt);
+                matches!(act, Act::Send(to, message) if *to == link && of(message))
             };
             let said = self.downs.contains(&link) || aborted.contains(&(link, attempt)) || self.acts.iter().any(last);
             assert!(said, "I1: {attempt}: {} receives no more and does not say so", self.name);
@@ -279,11 +280,9 @@ impl Node {
             }
             NodeInput::Frame(link, frame) => match &**frame {
                 Frame::Assignment(Assignment { ticket, .. }) => _ = self.tokens.insert(ticket.attempt, ticket.tokens.len() as u32),
-                Frame::Message(Message::Abort { attempt, .. }) => _ = self.aborted.insert((*link, *attempt)),
+                Frame::Abort { attempt, .. } => _ = self.aborted.insert((*link, *attempt)),
                 // One that is being sent keeps its slots, and computes, until its streams are through.
-                Frame::Message(Message::Cancel(attempt))
-                    if self.machine.batch().knows(*attempt) && !self.machine.is_leaving(*attempt) =>
-                {
+                Frame::Cancel(attempt) if self.machine.batch().knows(*attempt) && !self.machine.is_leaving(*attempt) => {
                     self.ended.push(*attempt);
                 }
                 _ => {}
@@ -295,7 +294,7 @@ impl Node {
                 self.is_held_up = false;
             }
             NodeInput::Stop => self.stops = true,
-            NodeInput::StorageDone(_, millrace_core::tier::Done::ReadBatch(batch, _)) => self.direct_reads.on_done(batch),
+            NodeInput::StorageDone(_, millrace_scheduler::tier::Done::ReadBatch(batch, _)) => self.direct_reads.on_done(batch),
             _ => {}
         }
         Some(input)
@@ -337,7 +336,7 @@ impl Node {
                 self.acts.push(Act::Step);
             }
             NodeOutput::Mask(mut job) => {
-                let chance = millrace_core::sampling::mix(self.now.0 ^ job.attempt.request.0 as u64);
+                let chance = millrace_types::sampling::mix(self.now.0 ^ job.attempt.request.0 as u64);
                 crate::logits::compute_masks(&mut job, chance);
                 // Mostly within the time that a step waits.
                 self.mask_jobs.push((self.now.after([50, 50, 500, 5_000][chance as usize % 4]), job));

@@ -18,15 +18,15 @@ use std::time::{Duration, Instant};
 use millrace_control::failover::State;
 use millrace_control::models::{Models, Served, Weights};
 use millrace_control::request::NODES_WAIT_MAX;
+use millrace_control::route::policy::Policy;
 use millrace_control::types::{DEFAULT_TENANT, RequestSpec};
-use millrace_core::ids::{ReplicaId, Time, TokenId};
-use millrace_core::layout::{KvDtype, KvLayout, KvParts};
-use millrace_core::message::{Frame, Message, ModelIdentity, Role};
-use millrace_core::node::{LinkNo, NodeInput};
-use millrace_core::route::policy::Policy;
-use millrace_core::sampling::Sampling;
-use millrace_core::version::Version;
 use millrace_log::testing::simdisk::SimDisk;
+use millrace_scheduler::node::NodeInput;
+use millrace_types::ids::LinkNo;
+use millrace_types::ids::{ReplicaId, Time, TokenId};
+use millrace_types::layout::{KvDtype, KvLayout, KvParts};
+use millrace_types::message::{Frame, ModelIdentity, Role};
+use millrace_types::sampling::Sampling;
 
 pub use self::adapters::{adapter_and_replay, adapter_in_a_rollout};
 use self::coordinator::Coordinator;
@@ -298,7 +298,6 @@ impl World {
         let setup = Setup {
             id: ReplicaId(host as u64 + 1),
             models: Models::new(models),
-            version: Version::MAX,
             replicas: VOTERS as u64,
             disk: self.hosts[host].disk.clone(),
             base: self.base,
@@ -356,12 +355,12 @@ impl World {
         let id = |host: usize| ReplicaId(host as u64 + 1);
         match peer {
             End::Host(other) => {
-                self.push(host, ReplicaEvent::ReplicaUp(id(other), link, Version::MAX));
-                self.push(other, ReplicaEvent::ReplicaUp(id(host), link, Version::MAX));
+                self.push(host, ReplicaEvent::ReplicaUp(id(other), link));
+                self.push(other, ReplicaEvent::ReplicaUp(id(host), link));
             }
             End::Pod(pod) => {
                 let (hello, details) = self.pods[pod].greeting();
-                self.push(host, ReplicaEvent::NodeUp(link, Version::MAX, self.pods[pod].join.role, Box::new(hello)));
+                self.push(host, ReplicaEvent::NodeUp(link, self.pods[pod].join.role, Box::new(hello)));
                 self.tell_host(host, link, Frame::NodeDetails(details));
                 self.pods[pod].inputs.push(NodeInput::UplinkUp(id(host), link));
             }
@@ -379,7 +378,7 @@ impl World {
             return;
         }
         // Pings are as frequent as heartbeats.
-        if matches!(frame, Frame::Message(Message::Heartbeat { .. })) {
+        if matches!(frame, Frame::Heartbeat { .. }) {
             self.push(host, ReplicaEvent::Acknowledged(link));
         }
         self.push(host, ReplicaEvent::Frame(link, Box::new(frame)));

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use millrace_core::cluster::{SETTINGS, Setting};
+use millrace_cluster::cluster::{SETTINGS, Setting};
 use millrace_log::testing::linear::{Kind, Op, check};
 
 use crate::event::Event;

@@ -1,9 +1,9 @@
 //! What an operator does to the caches of nodes while they work: pins, drops, looks. It changes what is cached, never an answer.
 
-use millrace_core::cluster::{Entry, Eviction, TenantSetting};
-use millrace_core::identity::{Chain, block_names};
-use millrace_core::ids::{BlockHash, NodeId};
-use millrace_core::message::{CacheOrder, CacheTask, Evict, Message};
+use millrace_cluster::cluster::{Entry, Eviction, TenantSetting};
+use millrace_types::identity::{Chain, block_names};
+use millrace_types::ids::{BlockHash, NodeId};
+use millrace_types::message::{CacheOrder, CacheTask, Evict, Frame};
 
 use crate::callers::{Caller, TENANTS, tenant_key};
 use crate::event::{Event, Host, ReplicaEvent};
@@ -43,8 +43,7 @@ impl World {
         let entry = match task {
             CacheTask::Evict { what, dry_run: false } => Entry::Evicted(Eviction::new(what.clone(), None, Vec::new())),
             CacheTask::Verify => Entry::SetStorageQuota { tenant: self.random.pick(&TENANTS).into(), bytes: self.random.below(3) },
-            // An older link would take a minute off a budget of seconds.
-            CacheTask::Pin { .. } if !self.plan.mixed => {
+            CacheTask::Pin { .. } => {
                 let values = vec![(TenantSetting::PRIORITY_GRANT, self.random.below(3))];
                 Entry::SetTenantSettings { tenant: GRANTED_TENANT.into(), values }
             }
@@ -62,7 +61,7 @@ impl World {
             Some((replica.machines.link_of(node, epoch)?, epoch))
         };
         let Some((link, epoch)) = self.hosts.iter().find_map(link) else { return };
-        self.send(link, false, Message::CacheOrder(CacheOrder { id: self.orders, epoch, task }).into());
+        self.send(link, false, Frame::CacheOrder(CacheOrder { id: self.orders, epoch, task }));
     }
 
     fn names_of_some_prompt(&mut self) -> Vec<BlockHash> {

@@ -5,8 +5,8 @@
 use std::cell::RefCell;
 use std::fmt::{self, Write};
 
-use millrace_core::ids::Time;
-use millrace_core::node::NodeOutput;
+use millrace_scheduler::node::NodeOutput;
+use millrace_types::ids::Time;
 use xxhash_rust::xxh3::Xxh3;
 
 thread_local! {

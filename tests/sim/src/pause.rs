@@ -3,9 +3,9 @@
 
 use millrace_control::pause::Answered;
 use millrace_control::types::{RequestSpec, Timings};
-use millrace_core::batch::{BackgroundEnd, BackgroundStats};
-use millrace_core::ids::TokenId;
-use millrace_core::message::PromptImages;
+use millrace_scheduler::batch::{BackgroundEnd, BackgroundStats};
+use millrace_types::ids::TokenId;
+use millrace_types::message::PromptImages;
 
 use crate::event::Client;
 use crate::gateway::{Desk, Gateway, name};
@@ -19,7 +19,6 @@ const BACKGROUND_MOVES: u16 = 1 << 15;
 
 /// What the nodes that live at a world's end have done in the background.
 #[derive(Clone, Copy, Debug, Default)]
-#[non_exhaustive]
 pub struct Reached {
     /// Tokens computed.
     pub computed_tokens: u64,

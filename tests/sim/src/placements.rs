@@ -5,16 +5,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use millrace_cluster::cluster::{Cluster, NodeState, Setting};
 use millrace_control::decisions::{Filter, Record};
 use millrace_control::nodes::FRESH;
 use millrace_control::request::RequestState;
-use millrace_core::cluster::{Cluster, NodeState, Setting};
-use millrace_core::identity::{Chain, block_names};
-use millrace_core::ids::{BlockHash, NodeId, RequestId};
-use millrace_core::message::{Hits, Role};
-use millrace_core::route::hot::{HOT_HALF_LIFE_US, HOT_REQUESTS_MIN, Hot};
-use millrace_core::route::{Decision, NoPlace};
-use millrace_core::version::Version;
+use millrace_control::route::hot::{HOT_HALF_LIFE_US, HOT_REQUESTS_MIN, Hot};
+use millrace_control::route::{Decision, NoPlace};
+use millrace_types::identity::{Chain, block_names};
+use millrace_types::ids::{BlockHash, NodeId, RequestId};
+use millrace_types::message::{Hits, Role};
 
 use crate::callers::Caller;
 use crate::event::Host;
@@ -25,7 +24,6 @@ const EXACT_PREFIXES_MAX: usize = 512;
 
 /// How often a run reached the rules that need a particular workload.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Coverage {
     /// Placements refused under the cluster's SLOs.
     pub cluster_slo_refusals: u64,
@@ -43,24 +41,14 @@ pub struct Coverage {
     pub role_migrations: u64,
     /// Times that a node changed its role.
     pub role_changes: u64,
-    /// Nodes that were rolled back to an older release after such a change.
-    pub rollbacks: u64,
     /// KV transfers that were sent to a prefill node in the decode role.
     pub transfers_to_prefill_nodes: u64,
-    /// Control frames that were sent on links of the newest protocol version.
-    pub current_frames: u64,
-    /// Those on older links.
-    pub older_frames: u64,
-    /// Hosts that a rolling upgrade reached.
-    pub upgraded_hosts: u64,
-    /// Times that the cluster version rose after such an upgrade.
-    pub raises_after_upgrade: u64,
-    /// Applied quotas and evictions, which need cluster version 3.
+    /// Hosts that a rolling restart reached.
+    pub restarted_hosts: u64,
+    /// Applied quotas and evictions.
     pub storage_entries: u64,
     /// Assignments and KV transfers that arrived with a priority.
     pub priorities: u64,
-    /// Those whose priority an older link had moved into their budget.
-    pub folded_priorities: u64,
     /// Those with a priority that counts against other tenants.
     pub granted_priorities: u64,
     /// Steps that an engine got while it had another.
@@ -183,9 +171,6 @@ impl Placements {
             "I17: {} decodes on a pinned prefill node",
             record.attempt
         );
-        let sender = cluster.node(decision.prefill).and_then(|node| desk.replica.gateway.nodes.version(&node.name, node.epoch));
-        let is_released = sender.is_some_and(|version| version < Version::V4);
-        assert!(!is_released || decode.is_none(), "I17: {} has a released node send KV to a prefill node", record.attempt);
     }
 
     fn check_slo(&mut self, desk: Desk<'_>, request: &RequestState, record: &Record) {

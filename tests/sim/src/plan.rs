@@ -1,13 +1,13 @@
 //! What kind of world a seed makes: sizes, speeds and how much goes wrong. Each seed draws its own, some without any faults of a
 //! kind, because bugs hide where two things are rare together (swarm testing, Groce and others, 2012).
 
-use millrace_core::batch::BatchConfig;
-use millrace_core::ids::TokenId;
-use millrace_core::layout::{KvDtype, KvLayout, KvParts};
-use millrace_core::message::ModelIdentity;
-use millrace_core::transfer::pace::ON_THE_WAY_MAX;
-use millrace_core::version::Version;
+use millrace_scheduler::batch::BatchConfig;
+use millrace_scheduler::transfer::pace::ON_THE_WAY_MAX;
+use millrace_types::ids::TokenId;
+use millrace_types::layout::{KvDtype, KvLayout, KvParts};
+use millrace_types::message::ModelIdentity;
 
+use crate::event::Host;
 use crate::random::Random;
 
 /// Nodes of each role, unless the world is [large](Plan::large).
@@ -139,11 +139,9 @@ pub struct Plan {
     pub own_slo: u64,
     /// How many prompts begin with the same system prompt, in thousandths.
     pub system_prompt: u64,
-    /// The newest protocol version of the release that is installed on each host.
-    pub versions: Vec<Version>,
-    /// Whether some host begins with an older release, or may get one.
-    pub mixed: bool,
-    /// Whether those hosts are upgraded, one at a time.
+    /// The hosts that a rolling restart has yet to reach.
+    pub restarts: Vec<Host>,
+    /// Whether the rolling restart takes place.
     pub rolls: bool,
     /// How many requests have logits options, in thousandths.
     pub logits: u64,
@@ -210,16 +208,14 @@ impl Plan {
             slo_ms: random.pick(&[0, 50, 30_000, 30_000, 30_000, 30_000]),
             own_slo: random.pick(&[0, 0, 200]),
             system_prompt: random.pick(&[0, 0, 700]),
-            versions: Self::versions(random).into(),
-            mixed: false,
+            restarts: Self::restarts(random),
             rolls: random.chance(500),
             logits: random.pick(&[0, 300, 300, 900]),
             prioritized: random.pick(&[0, 100, 500]),
             has_pauses: false,
         };
-        plan.mixed = plan.versions != [Version::MAX; HOSTS] || plan.rolls_back();
         // Only frequent orders grant a priority while clients still come.
-        if plan.orders_us == ORDERS_OFTEN_US && !plan.mixed {
+        if plan.orders_us == ORDERS_OFTEN_US {
             plan.prioritized = 900;
         }
         let crowd = (WORK_MAX_US / plan.compute_us()).min(HANDOVERS_MAX_US / plan.handover_us().max(1));
@@ -233,8 +229,7 @@ impl Plan {
         let nodes = 2 * nodes_per_role;
         Self {
             nodes_per_role,
-            versions: vec![Version::MAX; REPLICAS + nodes],
-            mixed: false,
+            restarts: Vec::new(),
             quic: None,
             live_max: nodes,
             request_gap_us: (0, 4_000_000 / nodes as u64),
@@ -247,25 +242,17 @@ impl Plan {
         }
     }
 
-    /// Whether nodes of the newest release have elastic roles, as in half of the worlds.
+    /// Whether nodes have elastic roles, as in half of the worlds.
     pub const fn is_elastic(&self) -> bool {
         self.slots.is_multiple_of(2)
     }
 
-    /// Whether a node is rolled back once roles have changed, as in a quarter of the small elastic worlds. Those with orders
-    /// are left out, because they grant priorities only where every host is of the newest release.
-    pub const fn rolls_back(&self) -> bool {
-        self.slots.is_multiple_of(4) && self.orders_us == 0 && self.nodes_per_role == NODES_PER_ROLE
-    }
-
-    /// Most worlds run the newest release everywhere; the others one older release, or any on each host.
-    fn versions(random: &mut Random) -> [Version; HOSTS] {
-        // These worlds use nothing that protocols 6 and 7 add to protocol 5.
-        let all: Vec<_> = Version::MAX.and_older().filter(|version| ![Version::V5, Version::V6].contains(version)).collect();
+    /// Most worlds have no rolling restart. In the others it reaches every host, or most of them.
+    fn restarts(random: &mut Random) -> Vec<Host> {
         match random.below(10) {
-            0 => [random.pick(&all[1..]); HOSTS],
-            1 | 2 => std::array::from_fn(|_| random.pick(&all)),
-            _ => [Version::MAX; HOSTS],
+            0 => (0..HOSTS).collect(),
+            1 | 2 => (0..HOSTS).filter(|_| random.chance(750)).collect(),
+            _ => Vec::new(),
         }
     }
 

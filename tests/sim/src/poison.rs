@@ -5,8 +5,8 @@
 
 use millrace_control::drive::Request as Machine;
 use millrace_control::types::SubmitError;
-use millrace_core::engine::StepInput;
-use millrace_core::ids::{RequestId, TokenId};
+use millrace_types::engine::StepInput;
+use millrace_types::ids::{RequestId, TokenId};
 
 use crate::event::{Client, Event, Host, Life};
 use crate::gateway::{End, client};
@@ -35,7 +35,6 @@ pub(crate) struct Poison {
 
 /// What a world of [`run`] came to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct PoisonOutcome {
     /// Nodes that the request ended.
     pub victims: usize,
@@ -162,7 +161,10 @@ impl World {
         let mut spec = self.gateway.requests[&client].spec().clone();
         spec.sampling.seed += 1;
         let again = Machine::submit(desk.clock, desk.replica.gateway.clone(), RequestId(u128::MAX), spec, &mut ());
-        assert!(matches!(&again, Err(SubmitError::Invalid(why)) if why.contains("quarantined")), "I18: a retry gets {again:?}");
+        assert!(
+            matches!(&again, Err(SubmitError::Invalid(why) | SubmitError::Suspended(why)) if why.contains("quarantined")),
+            "I18: a retry gets {again:?}"
+        );
     }
 
     fn check_others(&self, culprit: Option<Client>) {

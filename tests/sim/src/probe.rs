@@ -1,10 +1,9 @@
 //! After a run, when everything is at rest and whole again: requests that must be answered at once, at the first attempt. A node that was
 //! left in a state which it cannot leave, with too few blocks or with credit that never comes, shows here.
 
+use millrace_cluster::cluster::{LEASE_US, NodeState};
 use millrace_control::leases::HEARING_WAIT_MAX;
-use millrace_core::cluster::{LEASE_US, NodeState};
-use millrace_core::ids::NodeId;
-use millrace_core::version::Version;
+use millrace_types::ids::NodeId;
 
 use crate::event::{Client, Host};
 use crate::gateway::End;
@@ -19,8 +18,6 @@ const PROBE_MAX_US: u64 = 10_000_000;
 const NOTICE_MAX_US: u64 = 3_000_000;
 /// By then every replica has a new setting and a new heartbeat of each node, microseconds.
 const SPREAD_US: u64 = 1_000_000;
-/// How long a role change is waited for, microseconds.
-const ROLE_CHANGE_MAX_US: u64 = 15_000_000;
 /// Worlds that end with a lease expiry, in thousandths.
 const EXPIRY_CHANCE: u64 = 125;
 /// A node that is being drained stands still for so long, microseconds: else its answer ends before the drain is committed.
@@ -30,35 +27,16 @@ impl World {
     /// Sends the probes.
     pub(crate) fn probe(&mut self) {
         (self.plan.split_bias, self.plan.whole) = (0, 0);
-        if self.oldest_version() < Version::V3 {
-            self.plan.logits = 0; // there may be no node that takes them
-        }
         self.run_for(NOTICE_MAX_US);
         self.probe_once(); // under the world's SLOs, which an idle cluster must not refuse for
         self.clear_slos();
         (self.plan.split_bias, self.plan.own_slo) = (1_000_000, 0); // a hand-over each time
-        self.await_rollback();
         self.run_for(SPREAD_US);
         (0..PROBES).for_each(|_| self.probe_once());
         if self.random.chance(EXPIRY_CHANCE) {
             self.probe_lease_expiry();
         } else {
             self.probe_drain();
-        }
-    }
-
-    /// Most worlds end before a role has changed and a node has come back with an older release.
-    fn await_rollback(&mut self) {
-        let until = self.now.after(ROLE_CHANGE_MAX_US);
-        while self.awaits_rollback() && self.now < until {
-            self.step();
-            if let Some(host) = self.roll_back() {
-                self.hosts[host].process = None;
-                self.lose_links(host);
-                self.start(host);
-                self.run_for(NOTICE_MAX_US);
-                self.come_to_rest();
-            }
         }
     }
 

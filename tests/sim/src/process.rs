@@ -3,21 +3,21 @@
 use std::time::Duration;
 
 use millrace_control::models::Models;
-use millrace_core::ids::{ReplicaId, Time};
-use millrace_core::message::{BlockOp, DELTA_OPS_MAX, Delta, Frame, Hello, Join, Message, Role};
-use millrace_core::node::{NodeInput, NodeSetup, PeerLink};
-use millrace_core::version::Version;
 use millrace_log::RaftStartError;
 use millrace_log::testing::simdisk::SimDisk;
+use millrace_scheduler::node::{NodeInput, NodeSetup, PeerLink};
+use millrace_types::ids::{ReplicaId, Time};
+use millrace_types::message::{BlockOp, DELTA_OPS_MAX, Delta, Frame, Hello, Join, Role};
 
 use crate::engine::STEP_TIMEOUT_US;
-use crate::event::{Act, Event, Host, Later, Life, LinkNo, ReplicaEvent, TierAct};
+use crate::event::{Act, Event, Host, Later, Life, ReplicaEvent, TierAct};
 use crate::gateway::Desk;
 use crate::node::Node;
 use crate::plan::REPLICAS;
 use crate::replica::{Replica, Setup};
 use crate::storage::{Access, Task};
 use crate::world::World;
+use millrace_types::ids::LinkNo;
 
 /// How long a replica's loop lets an event wait, microseconds.
 const TURN_US: (u64, u64) = (0, 150);
@@ -37,8 +37,6 @@ pub(crate) struct HostState {
     pub name: String,
     pub role: Role,
     pub life: Life,
-    /// The newest protocol version of its last process.
-    pub version: Version,
     instance: u128,
     /// What its clock showed when the world began, and by how many millionths it runs fast.
     offset_us: u64,
@@ -61,7 +59,6 @@ impl HostState {
             name,
             role,
             life: 0,
-            version: Version::MAX,
             instance: 0,
             offset_us: 0,
             skew_ppm: 0,
@@ -120,7 +117,7 @@ impl HostState {
     }
 
     /// The first words of the process that runs here.
-    pub fn hello(&self, model: &millrace_core::message::ModelIdentity) -> Hello {
+    pub fn hello(&self, model: &millrace_types::message::ModelIdentity) -> Hello {
         let (node, epoch) = self.node().and_then(|node| node.machine.joined()).unwrap_or_default();
         Hello { cluster: "sim".into(), name: self.name.clone(), instance: self.instance, node, epoch, model: Some(model.clone()) }
     }
@@ -176,15 +173,14 @@ impl World {
             return;
         }
         let peer = self.host_named(&hello.name);
-        let (replica, version) = (ReplicaId(peer as u64 + 1), self.common_version(host, peer));
-        self.link_versions.insert(link, version);
+        let replica = ReplicaId(peer as u64 + 1);
         match (host < REPLICAS, peer < REPLICAS) {
-            (true, true) => self.tell_replica(host, ReplicaEvent::ReplicaUp(replica, link, version)),
-            (true, false) => self.tell_replica(host, ReplicaEvent::NodeUp(link, version, self.hosts[peer].role, Box::new(hello))),
+            (true, true) => self.tell_replica(host, ReplicaEvent::ReplicaUp(replica, link)),
+            (true, false) => self.tell_replica(host, ReplicaEvent::NodeUp(link, self.hosts[peer].role, Box::new(hello))),
             (false, true) => self.tell_node(host, life, NodeInput::UplinkUp(replica, link)),
             (false, false) => {
                 let up = match dialled {
-                    true => NodeInput::Dialed(PeerLink::new(link, hello.name, hello.epoch, version)),
+                    true => NodeInput::Dialed(PeerLink::new(link, hello.name, hello.epoch)),
                     false => NodeInput::PeerUp(link, hello.name, hello.epoch),
                 };
                 self.tell_node(host, life, up);
@@ -203,18 +199,18 @@ impl World {
 
     /// A message on a link of a process. What nodes report is lost or changed on its way, now and then.
     pub(crate) fn end_message(&mut self, (host, life): (Host, Life), link: LinkNo, mut message: Box<Frame>) {
-        self.migration_frame((host, self.other_end(link, host).map(|(peer, _)| peer)), &mut message);
+        self.migration_frame(self.other_end(link, host).map(|(peer, _)| peer), &mut message);
         if host >= REPLICAS {
             self.check_arrival(&message);
             let is_policy = self.storage.is_some() && matches!(*message, Frame::StoragePolicy(_));
             self.gateway.placements.coverage.storage_policies += u64::from(is_policy);
             return self.tell_node(host, life, NodeInput::Frame(link, message));
         }
-        let report = matches!(*message, Frame::Message(Message::Delta(_) | Message::Snapshot(_)));
+        let report = matches!(*message, Frame::Delta(_) | Frame::Snapshot(_));
         if self.hosts[host].life != life || report && self.random.chance(self.plan.faults.report_lost) {
             return;
         }
-        if let Frame::Message(Message::Heartbeat { load, .. }) = &mut *message
+        if let Frame::Heartbeat { load, .. } = &mut *message
             && let Some((peer, _)) = self.other_end(link, host)
         {
             load.queued_tokens += if self.hosts[peer].role == Role::Decode { self.plan.split_bias } else { 0 };
@@ -234,10 +230,10 @@ impl World {
         if let Frame::NodeDetails(details) = &*message {
             self.gateway.placements.coverage.path_samples += details.paths.len() as u64;
         }
-        if let Frame::Message(Message::Delta(delta)) = &mut *message {
+        if let Frame::Delta(delta) = &mut *message {
             if self.random.chance(self.plan.faults.forgotten) {
                 self.watch.forgotten += 1;
-                return self.send(link, false, Message::DeltaApplied { epoch: delta.epoch, seq: delta.seq }.into());
+                return self.send(link, false, Frame::DeltaApplied { epoch: delta.epoch, seq: delta.seq });
             }
             self.plant_drift(delta);
         }
@@ -254,7 +250,7 @@ impl World {
         let lost = (delta.ops.len() == DELTA_OPS_MAX || self.random.chance(500)).then(|| delta.ops.pop()).flatten();
         if lost.is_none() {
             let name = u128::from(self.random.below(1 << 60)) << 64 | u128::from(self.random.below(1 << 60));
-            delta.ops.push(BlockOp::Stored(millrace_core::ids::BlockHash(name.to_le_bytes())));
+            delta.ops.push(BlockOp::Stored(millrace_types::ids::BlockHash(name.to_le_bytes())));
         }
     }
 
@@ -405,7 +401,7 @@ impl World {
         if state.process.is_some() {
             return;
         }
-        (state.life, state.version) = (state.life + 1, self.plan.versions[host]);
+        state.life += 1;
         (state.instance, state.offset_us, state.skew_ppm, state.turn) = (instance, offset_us, skew_ppm, None);
         (state.paused, state.busy) = (self.now, self.now);
         let life = state.life;
@@ -421,7 +417,7 @@ impl World {
 
     fn start_node(&mut self, host: Host) {
         let mut node = Box::new(Node::new(&self.plan, self.node_setup(host)));
-        node.details = self.is_current(host).then(|| node.machine.details());
+        node.details = Some(node.machine.details());
         if let Some(details) = &mut node.details {
             details.data_parallel = self.group_details(host);
             details.rtt_us = self.path().map_or(0, |path| path.rtt_us);
@@ -445,18 +441,16 @@ impl World {
         };
         let mut setup = NodeSetup::new(join, self.plan.batch.clone());
         setup.roles = self.role_setup(host);
-        setup.tiers = self.storage.as_ref().filter(|_| state.version >= Version::V3).map(|storage| storage.config);
+        setup.tiers = self.storage.as_ref().map(|storage| storage.config);
         setup.step_timeout_us = STEP_TIMEOUT_US;
         // The ranks of a group have one step at a time.
         if self.other_rank(host).is_none() {
             setup.pipeline_depth = [1, 1, 2, 3][state.instance as usize % 4];
             setup.async_scheduling = state.instance % 4 == 1;
         }
-        if self.is_current(host) {
-            setup.tiers.get_or_insert_default();
-            setup.checks_engine = true;
-            setup.zone = self.zone(host).into();
-        }
+        setup.tiers.get_or_insert_default();
+        setup.checks_engine = true;
+        setup.zone = self.zone(host).into();
         setup
     }
 
@@ -464,7 +458,6 @@ impl World {
         let setup = Setup {
             id: ReplicaId(host as u64 + 1),
             models: Models::single(self.plan.model.clone()),
-            version: self.hosts[host].version,
             replicas: REPLICAS as u64,
             disk: self.hosts[host].disk.clone(),
             base: self.base,

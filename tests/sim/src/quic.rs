@@ -15,14 +15,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use millrace_core::ids::Time;
+use millrace_types::ids::Time;
 use quinn_proto::{ClientConfig, ConnectionHandle, DatagramEvent, Endpoint, EndpointConfig, ServerConfig, VarInt};
 
 pub use link::Conn;
 use tls::Tls;
 
-use crate::event::{Event, Host, Life, LinkNo};
+use crate::event::{Event, Host, Life};
 use crate::world::World;
+use millrace_types::ids::LinkNo;
 
 /// The port of every host.
 const PORT: u16 = 4433;

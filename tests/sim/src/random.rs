@@ -1,6 +1,6 @@
 //! The only source of chance: SplitMix64 from the seed. The order of draws is the order of events, so one seed is one history.
 
-use millrace_core::sampling::mix;
+use millrace_types::sampling::mix;
 
 /// A stream of random numbers.
 #[derive(Clone, Debug)]

@@ -1,12 +1,13 @@
 //! One hand-over that arrives, as a node's stream tasks and its machine treat it together: the gate is asked before a byte is written, what
 //! stands in the slot is digested there, and the receiving machine judges by what stands behind the gate.
 
-use millrace_core::identity::cell_digest;
-use millrace_core::ids::{BlockHash, Generation, Slot, SlotRef, Time};
-use millrace_core::transfer::gate::{Gate, Place};
-use millrace_core::transfer::recv::{Input, Output, Receiver};
-use millrace_core::transfer::{Grid, Span};
 use millrace_kernels::slab::KvSlab;
+use millrace_scheduler::transfer::Span;
+use millrace_scheduler::transfer::gate::{Gate, Place};
+use millrace_scheduler::transfer::recv::{Input, Output, Receiver};
+use millrace_types::identity::cell_digest;
+use millrace_types::ids::{BlockHash, Generation, Slot, SlotRef, Time};
+use millrace_types::transfer::Grid;
 
 /// How it ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use millrace_cluster::cluster::{Cluster, Command, Member, NodeState, ReplicaInfo};
 use millrace_control::SharedCluster;
 use millrace_control::decisions::Decisions;
 use millrace_control::drive::{self, DutiesSetup, LinkInput, LinkOutput, LogStatus, SteppedOutput};
@@ -15,12 +16,10 @@ use millrace_control::forget::Retention;
 use millrace_control::gateway::Gateway;
 use millrace_control::models::Models;
 use millrace_control::routing::Routing;
-use millrace_core::cluster::{Cluster, Command, Member, NodeState, ReplicaInfo};
-use millrace_core::ids::{ReplicaId, Time};
-use millrace_core::message::{Frame, Message};
-use millrace_core::version::Version;
 use millrace_log::testing::simdisk::SimDisk;
 use millrace_log::{LogLimits, RaftConfig, RaftFailure, RaftHandle, RaftStartError, RaftStatus, Role, Stepped, Stop};
+use millrace_types::ids::{ReplicaId, Time};
+use millrace_types::message::Frame;
 use parking_lot::RwLockReadGuard;
 
 use applied::Applied;
@@ -29,13 +28,14 @@ pub use calls::{Asked, Outcome};
 use calls::{Asker, Calls};
 
 #[cfg(millrace_planted)]
-use millrace_core::planted::{Bug, OperationBug, planted, planted_operation};
-#[cfg(millrace_planted)]
 use millrace_log::Planted;
+#[cfg(millrace_planted)]
+use millrace_types::planted::{Bug, planted};
 
 use crate::callers::{TENANTS, tenant_key};
-use crate::event::{Act, LinkNo, ReplicaEvent};
+use crate::event::{Act, ReplicaEvent};
 use crate::invariants::check_report;
+use millrace_types::ids::LinkNo;
 
 /// Between two checks of the leader that the world's tenants exist, microseconds.
 const TENANTS_US: u64 = 250_000;
@@ -46,8 +46,6 @@ pub struct Setup {
     pub id: ReplicaId,
     /// The served models.
     pub models: Models,
-    /// The newest protocol version of its release.
-    pub version: Version,
     /// How many founded the cluster. A replica with a higher id joins it.
     pub replicas: u64,
     /// Outlives the process.
@@ -65,7 +63,6 @@ pub struct Setup {
 /// One process of a replica.
 pub struct Replica {
     id: ReplicaId,
-    version: Version,
     base: Instant,
     raft: Stepped<Applied>,
     /// The product's rules and their state.
@@ -76,7 +73,7 @@ pub struct Replica {
     pub machines: drive::Stepped,
     now: Time,
     /// Links to other replicas; the newest is written to.
-    others: BTreeMap<ReplicaId, Vec<(LinkNo, Version)>>,
+    others: BTreeMap<ReplicaId, Vec<LinkNo>>,
     calls: Calls,
     next_tenants: Time,
     inbox: VecDeque<ReplicaEvent>,
@@ -89,9 +86,9 @@ impl Replica {
     /// # Errors
     /// The disk has no room, or holds what it should not.
     pub fn start(setup: Setup, now: Time) -> Result<Self, RaftStartError> {
-        let Setup { id, models, version, replicas, disk, base, seed, entries_max, ledger } = setup;
+        let Setup { id, models, replicas, disk, base, seed, entries_max, ledger } = setup;
         let cluster = SharedCluster::default();
-        let machine = Applied::new(Arc::clone(&cluster), version, ledger);
+        let machine = Applied::new(Arc::clone(&cluster), ledger);
         let founders = (1..=replicas).filter(|_| id.0 <= replicas).collect();
         let log = LogLimits { entries_max, entries_kept: 8, ..LogLimits::default() };
         let config = RaftConfig { log, reserve_bytes: 1 << 16, ..RaftConfig::new(id.0, founders, "/raft".into(), "sim") };
@@ -101,10 +98,10 @@ impl Replica {
         raft.plant(match () {
             () if planted(Bug::StaleRead) => Planted::StaleRead,
             () if planted(Bug::EarlyAck) => Planted::EarlyAck,
-            () if planted_operation(OperationBug::HeartbeatsAwaitSync) => Planted::HeartbeatsAwaitSync,
-            () if planted_operation(OperationBug::HungLeaderStays) => Planted::HungLeaderStays,
-            () if planted_operation(OperationBug::HeartbeatsByTicks) => Planted::HeartbeatsByTicks,
-            () if planted_operation(OperationBug::SilentLeaderKept) => Planted::SilentLeaderKept,
+            () if planted(Bug::HeartbeatsAwaitSync) => Planted::HeartbeatsAwaitSync,
+            () if planted(Bug::HungLeaderStays) => Planted::HungLeaderStays,
+            () if planted(Bug::HeartbeatsByTicks) => Planted::HeartbeatsByTicks,
+            () if planted(Bug::SilentLeaderKept) => Planted::SilentLeaderKept,
             () => Planted::Nothing,
         });
         let started = base + Duration::from_micros(now.0);
@@ -117,7 +114,6 @@ impl Replica {
         gateway.enable_queue(machines.waker());
         Ok(Self {
             id,
-            version,
             base,
             raft,
             gateway,
@@ -182,7 +178,7 @@ impl Replica {
             self.acts.push(Act::Look);
         }
         while let Some((to, frame)) = self.raft.next_frame() {
-            self.tell_replica(ReplicaId(to), Message::Raft(frame));
+            self.tell_replica(ReplicaId(to), Frame::Raft(frame));
         }
         self.settle_calls();
         self.act_on_outputs();
@@ -213,16 +209,15 @@ impl Replica {
 
     fn on_event(&mut self, event: ReplicaEvent) {
         match event {
-            ReplicaEvent::ReplicaUp(id, link, version) => self.others.entry(id).or_default().push((link, version)),
-            ReplicaEvent::NodeUp(link, version, role, hello) => {
-                self.machines.connect(self.clock(), link, &hello, role, version);
+            ReplicaEvent::ReplicaUp(id, link) => self.others.entry(id).or_default().push(link),
+            ReplicaEvent::NodeUp(link, role, hello) => {
+                self.machines.connect(self.clock(), link, &hello, role);
                 self.acts.push(Act::Look);
             }
             ReplicaEvent::Acknowledged(link) => self.machines.feed(self.clock(), link, LinkInput::Acknowledged),
             ReplicaEvent::Down(link) => self.down(link),
             ReplicaEvent::Frame(link, frame) => match (self.replica_on(link), *frame) {
-                (Some(id), Frame::Message(message)) => self.on_replica(id, link, message),
-                (Some(_), frame) => panic!("a replica got {frame:?} from another"),
+                (Some(id), frame) => self.on_replica(id, link, frame),
                 (None, frame) => self.machines.feed(self.clock(), link, LinkInput::Frame(frame)),
             },
             ReplicaEvent::Operator(no, asked) => self.operate(no, asked),
@@ -232,7 +227,7 @@ impl Replica {
     }
 
     fn down(&mut self, link: LinkNo) {
-        self.others.values_mut().for_each(|links| links.retain(|(other, _)| *other != link));
+        self.others.values_mut().for_each(|links| links.retain(|other| *other != link));
         self.calls.lose(link);
         if self.machines.disconnect(link) {
             self.acts.push(Act::Look);
@@ -240,24 +235,24 @@ impl Replica {
     }
 
     fn replica_on(&self, link: LinkNo) -> Option<ReplicaId> {
-        self.others.iter().find(|(_, links)| links.iter().any(|(other, _)| *other == link)).map(|(id, _)| *id)
+        self.others.iter().find(|(_, links)| links.contains(&link)).map(|(id, _)| *id)
     }
 
-    fn link_to(&self, replica: ReplicaId) -> Option<(LinkNo, Version)> {
+    fn link_to(&self, replica: ReplicaId) -> Option<LinkNo> {
         self.others.get(&replica)?.last().copied()
     }
 
-    fn tell_replica(&mut self, to: ReplicaId, message: Message) -> bool {
+    fn tell_replica(&mut self, to: ReplicaId, message: Frame) -> bool {
         let link = self.link_to(to);
-        self.acts.extend(link.map(|(link, _)| Act::Send(link, message.into())));
+        self.acts.extend(link.map(|link| Act::Send(link, message)));
         link.is_some()
     }
 
-    fn on_replica(&mut self, from: ReplicaId, link: LinkNo, message: Message) {
+    fn on_replica(&mut self, from: ReplicaId, link: LinkNo, message: Frame) {
         match message {
-            Message::Raft(frame) => self.raft.handle().step(from.0, &frame),
-            Message::Forward { id, command } => self.forwarded(link, id, command),
-            Message::Forwarded { id, result } => self.calls.answered(link, id, result),
+            Frame::Raft(frame) => self.raft.handle().step(from.0, &frame),
+            Frame::Forward { id, command } => self.forwarded(link, id, command),
+            Frame::Forwarded { id, result } => self.calls.answered(link, id, result),
             other => panic!("a replica got {other:?} from another"),
         }
     }
@@ -288,11 +283,9 @@ impl Replica {
 
     fn log_status(&self) -> LogStatus {
         let (raft, mut status) = (self.status(), LogStatus::default());
-        let version = |id: &u64| if *id == self.id.0 { Some(self.version) } else { Some(self.link_to(ReplicaId(*id))?.1) };
         status.is_leader = raft.role == Role::Leader;
         status.has_leader = raft.leader.is_some();
         status.is_disk_full = raft.disk_full;
-        status.versions = raft.members.ids().iter().map(version).collect();
         let name = format!("coordinator-{}", self.id);
         status.member = Some(Member { address: name.clone(), name, log: Some(raft.log) });
         status

@@ -5,13 +5,11 @@
 
 use std::collections::BTreeMap;
 
-use millrace_core::ids::Time;
-use millrace_core::message::{Frame, Role, RoleReport, Source};
-use millrace_core::node::{ROLE_HOLD_US, RoleSetup};
-use millrace_core::version::Version;
+use millrace_scheduler::node::{ROLE_HOLD_US, RoleSetup};
+use millrace_types::ids::Time;
+use millrace_types::message::{Frame, Role, RoleReport, Source};
 
 use crate::event::{Host, Life};
-use crate::plan::REPLICAS;
 use crate::world::World;
 
 /// The demand changes sides after this long, microseconds.
@@ -21,11 +19,10 @@ const SWING_US: u64 = 3_500_000;
 pub type Roles = BTreeMap<(Host, Life), (Role, Option<Time>)>;
 
 impl World {
-    /// How the next process on a host takes part. Released nodes do not.
+    /// How the next process on a host takes part.
     pub(crate) fn role_setup(&self, host: Host) -> Option<RoleSetup> {
-        let mut setup = RoleSetup::default();
-        setup.pinned = self.is_pinned(host);
-        (self.plan.is_elastic() && self.hosts[host].version >= Version::V4).then_some(setup)
+        let setup = RoleSetup { pinned: self.is_pinned(host), ..Default::default() };
+        self.plan.is_elastic().then_some(setup)
     }
 
     fn is_pinned(&self, host: Host) -> bool {
@@ -57,31 +54,6 @@ impl World {
         // Without a link to a coordinator, a node reports a change late.
         (*role, *changed) = (report.role, Some(Time(self.now.0.saturating_sub(report.held_us.unwrap_or(0)))));
         self.gateway.placements.coverage.role_changes += 1;
-        if !self.calm
-            && let Some(host) = self.roll_back()
-        {
-            self.stop(host);
-        }
-    }
-
-    /// The role that a host has now.
-    pub(crate) fn current_role(&self, host: Host) -> Role {
-        self.hosts[host].node().and_then(|node| node.machine.role()).unwrap_or(self.hosts[host].role)
-    }
-
-    /// Whether this world rolls a node back, and no node has an older release yet.
-    pub(crate) fn awaits_rollback(&self) -> bool {
-        self.plan.rolls_back() && self.plan.versions.iter().all(|version| *version >= Version::V4)
-    }
-
-    /// Once a prefill node has the decode role, installs an older release on the other, which cannot follow that. Returns its host.
-    pub(crate) fn roll_back(&mut self) -> Option<Host> {
-        let pairs = [(REPLICAS, REPLICAS + 1), (REPLICAS + 1, REPLICAS)];
-        let (_, host) =
-            pairs.into_iter().find(|(changed, _)| self.awaits_rollback() && self.current_role(*changed) == Role::Decode)?;
-        self.plan.versions[host] = Version::V3;
-        self.gateway.placements.coverage.rollbacks += 1;
-        Some(host)
     }
 
     /// The real endpoint refuses a certificate of another role than was dialed.

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use millrace_core::ids::Time;
+use millrace_types::ids::Time;
 
 use crate::event::{Client, Host};
 use crate::plan::REPLICAS;

@@ -15,15 +15,17 @@ mod records;
 pub mod shares;
 mod volume;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::Path;
 
-use millrace_core::ids::{BlockHash, Time};
-use millrace_core::layout::Windows;
-use millrace_core::tier::record::Format;
-use millrace_core::tier::{Job, Key, Limits, Medium, NodeSizes, TierConfig};
+use millrace_scheduler::tier::record::Format;
+use millrace_scheduler::tier::{Job, Key, Limits, Medium, NodeSizes, TierConfig};
 use millrace_storage::{Access as OpenAs, Config, FileSystem};
+use millrace_types::ids::{BlockHash, Time};
+use millrace_types::layout::Windows;
 
+use self::faults::DamagedHeader;
 use self::mount::{Machine, Mount};
 pub use self::pool::copied_slots;
 use self::process::Process;
@@ -121,6 +123,8 @@ struct HostStorage {
     writing_until: Time,
     /// Its disk may have lost records of which its node does not know.
     has_silent_losses: bool,
+    /// Each excuses the loss of some records of one file.
+    damaged_headers: Vec<DamagedHeader>,
 }
 
 pub struct Storage {
@@ -210,10 +214,23 @@ impl Storage {
     }
 
     /// Whether a host's disk has as many records as its node knows of, apart from losses that the node cannot have noticed.
-    pub fn has_records(&self, host: Host, known: u64) -> bool {
-        let files = self.hosts[host].drives.iter().flat_map(|drive| record_files(&self.machine.volume(drive)));
-        let records: u64 = files.filter_map(|file| Some(file.records(self.model_formats.of(&file)?))).sum();
-        records == known || records < known && self.hosts[host].has_silent_losses
+    /// `held` are the blocks that the node has in its pool or on its disk.
+    pub fn has_records(&self, host: Host, known: u64, held: &[BlockHash]) -> bool {
+        let own = &self.hosts[host];
+        let mut by_file = BTreeMap::<Key, u64>::new();
+        for file in own.drives.iter().flat_map(|drive| record_files(&self.machine.volume(drive))) {
+            if let Some(format) = self.model_formats.of(&file) {
+                *by_file.entry(file.key).or_default() += file.records(format);
+            }
+        }
+        let Some(lacking) = known.checked_sub(by_file.values().sum()) else { return false };
+
+        let mut excused = BTreeSet::<&BlockHash>::new();
+        for header in &own.damaged_headers {
+            let records = by_file.get(&header.file).copied().unwrap_or(0);
+            excused.extend(header.lost_blocks(records as usize).iter().filter(|block| held.contains(block)));
+        }
+        lacking <= excused.len() as u64 || own.has_silent_losses
     }
 
     /// Whether no volume has a record of any kind.

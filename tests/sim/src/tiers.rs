@@ -7,7 +7,6 @@
 //! sweep takes a record of a whole chain for an orphan.
 
 mod gateway;
-#[doc(hidden)]
 pub mod histories;
 mod net;
 pub mod places;
@@ -15,12 +14,13 @@ mod replicas;
 
 use std::collections::BTreeMap;
 
-use millrace_core::device::DeviceReport;
-use millrace_core::engine::{EngineError, StepInput};
-use millrace_core::ids::Time;
-use millrace_core::message::{Evict, Frame, Hits, Join, Role};
-use millrace_core::node::{LinkNo, NodeInput, NodeSetup, RoleSetup, SpanJob};
 use millrace_net::endpoint::EndpointConfig;
+use millrace_scheduler::node::{NodeInput, NodeSetup, RoleSetup, SpanJob};
+use millrace_types::device::DeviceReport;
+use millrace_types::engine::{EngineError, StepInput};
+use millrace_types::ids::LinkNo;
+use millrace_types::ids::Time;
+use millrace_types::message::{Evict, Frame, Hits, Join, Role};
 
 use self::gateway::Gateway;
 use self::net::{Cut, End, Link};
@@ -32,17 +32,12 @@ use crate::plan::Plan;
 use crate::random::Random;
 use crate::storage::{Access, Storage, Task};
 
-/// Released in 0.8.0, where worlds read in batches from this seed on. Now all of them do.
-#[doc(hidden)]
-pub const BATCHED_SEEDS: u64 = 1_017;
-
 const HOSTS: [(&str, Role); 3] = [("prefill", Role::Prefill), ("decode-1", Role::Decode), ("decode-2", Role::Decode)];
 /// Time for the world to come to rest: more than a request's budget, a hang and the longest wait to reopen a tier.
 const REST_US: u64 = 400_000_000;
 
 /// What a run reached. The invariants say nothing unless runs get there.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Reached {
     /// Complete answers.
     pub answers: u64,
@@ -125,9 +120,11 @@ struct Hardware {
 impl Hardware {
     /// The device's report after `step`. Its uploads end within a step.
     fn device_report(&self, step: Option<&StepInput>) -> Option<DeviceReport> {
-        let mut report = DeviceReport::default();
-        report.blocks = self.device_blocks?;
-        report.prefetched = step.iter().flat_map(|step| &step.prefetches).map(|prefetch| prefetch.attempt).collect();
+        let report = DeviceReport {
+            blocks: self.device_blocks?,
+            prefetched: step.iter().flat_map(|step| &step.prefetches).map(|prefetch| prefetch.attempt).collect(),
+            ..Default::default()
+        };
         Some(report)
     }
 }
@@ -380,7 +377,7 @@ impl World {
             Act::Send(link, frame) => self.send(link, End::Node(host), frame),
             Act::Tier(TierAct::Storage(medium, job, pages)) => self.storage_task(host, life, Task::Job(medium, job, pages)),
             Act::Tier(TierAct::Down) => self.reached.outages += 1,
-            Act::Dial(millrace_core::message::Source { peer, .. }) => {
+            Act::Dial(millrace_types::message::Source { peer, .. }) => {
                 let to = HOSTS.iter().position(|(name, _)| *name == peer.name).expect("a name of this world");
                 self.after(self.plan.delay_us.1, Event::Dial(host, life, End::Node(to), 0));
             }
@@ -451,7 +448,7 @@ impl World {
         let wrong = [
             (load.stores().any(|(_, store)| !store.up), "I3: a tier stays down"),
             (self.queue.values().any(|event| matches!(event, Event::Storage(..))), "I1: storage stays busy"),
-            (!self.storage.has_records(host, on_disk), "I6: the disk holds other records than its node knows of"),
+            (!self.storage.has_records(host, on_disk, &held), "I6: the disk holds other records than its node knows of"),
             (listed != self.indexed(host), "I6: the index has other blocks than the node lists"),
             (listed.iter().any(|name| held.binary_search(name).is_err()), "I6: the node lists a block that it lacks"),
             (listed.len() > share, "I7: the node lists more than its share"),

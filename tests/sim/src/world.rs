@@ -5,16 +5,15 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Write};
 use std::time::Instant;
 
-use millrace_core::holders::Drift;
-use millrace_core::ids::{BlockHash, Time};
-use millrace_core::message::{Frame, Message, Role};
-use millrace_core::version::Version;
+use millrace_cluster::holders::Drift;
+use millrace_types::ids::{BlockHash, Time};
+use millrace_types::message::{Frame, Role};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::aborts::Aborts;
-use crate::event::{Event, Host, Later, LinkNo, StreamEvent, StreamNo};
+use crate::event::{Event, Host, Later, StreamEvent, StreamNo};
 use crate::gateway::{self, End, Gateway};
-use crate::group::{Group, RANKS};
+use crate::group::Group;
 use crate::invariants::Watch;
 use crate::net::{Link, Stream};
 use crate::operators::Operators;
@@ -26,6 +25,7 @@ use crate::random::Random;
 use crate::replica::Ledger;
 use crate::storage::Storage;
 use crate::zones::Zones;
+use millrace_types::ids::LinkNo;
 
 /// Small worlds whose nodes have storage tiers, in thousandths.
 const TIERS_CHANCE: u64 = 333;
@@ -121,8 +121,6 @@ pub struct World {
     pub(crate) events: u64,
     pub(crate) hosts: Vec<HostState>,
     pub(crate) links: BTreeMap<LinkNo, Link>,
-    /// What each link negotiated, in either kind of network.
-    pub(crate) link_versions: BTreeMap<LinkNo, Version>,
     pub(crate) streams: BTreeMap<StreamNo, Stream>,
     /// Until when nothing gets from one host to another.
     pub(crate) outages: BTreeMap<(Host, Host), Time>,
@@ -146,8 +144,6 @@ pub struct World {
     pub(crate) base: Instant,
     /// Digest of every whole block that was ever sent: the same name must always mean the same KV.
     pub(crate) truth: BTreeMap<(BlockHash, u16), u64>,
-    /// The highest cluster version that the first releases of the replicas allowed.
-    began_at: Version,
     pub(crate) calm: bool,
     /// Replicas that do not start again before the faults end.
     pub(crate) held_down: Vec<Host>,
@@ -196,8 +192,6 @@ pub fn run_with_coverage(options: Options) -> (Outcome, Coverage) {
     );
     coverage.quarantined = quarantined.len() as u64;
     coverage.storage_entries = world.ledger.storage_entries();
-    coverage.raises_after_upgrade =
-        u64::from(world.began_at < world.hosts[0].replica().map_or(Version::MIN, |r| r.cluster().version().for_log()));
     (world.outcome(options.seed), coverage)
 }
 
@@ -242,8 +236,7 @@ impl World {
         if world.random.chance(TIERS_CHANCE) {
             world.storage = Some(Storage::draw(&world.plan, REPLICAS..world.hosts.len(), &mut world.random));
         }
-        let is_newest = RANKS.iter().all(|host| world.plan.versions[*host] == Version::MAX);
-        world.group = (world.random.chance(GROUP_CHANCE) && is_newest).then(Group::default);
+        world.group = world.random.chance(GROUP_CHANCE).then(Group::default);
         if world.random.chance(ZONES_CHANCE) {
             world.zones = Some(Zones::draw(&mut world.random, world.group.is_some()));
         }
@@ -257,9 +250,7 @@ impl World {
         let hosts: Vec<_> = hosts.collect();
         let quic = plan.quic.map(|window| Quic::new(hosts.len(), window));
         let gateway = Gateway::new(plan.orders_us > 0);
-        let began_at = plan.versions[..REPLICAS].iter().fold(Version::MAX, |all, one| all.min(*one)).for_log();
         let mut world = Self {
-            began_at,
             quic,
             hosts,
             plan,
@@ -270,7 +261,6 @@ impl World {
             numbers: 0,
             events: 0,
             links: BTreeMap::new(),
-            link_versions: BTreeMap::new(),
             streams: BTreeMap::new(),
             outages: BTreeMap::new(),
             storage: None,
@@ -299,7 +289,7 @@ impl World {
         world.schedule(2_000_000, Event::Fault);
         world.schedule(2_000_000, Event::Order);
         if world.plan.rolls {
-            world.schedule(1_000_000, Event::Upgrade);
+            world.schedule(1_000_000, Event::Restart);
         }
         if trace {
             eprintln!("{:#?}", world.plan);
@@ -353,7 +343,7 @@ impl World {
                 let prefill = self.gateway.running(ticket.attempt).map(|running| running.prefill.node);
                 prefill.into_iter().for_each(|prefill| self.watch.assigned(prefill, ticket));
             }
-            Frame::Message(Message::Cancel(attempt)) => self.count_abort(*attempt),
+            Frame::Cancel(attempt) => self.count_abort(*attempt),
             _ => {}
         }
     }
@@ -404,7 +394,7 @@ impl World {
             Event::Start(host) => self.start(host),
             Event::Exit(host, life) if self.lives((host, life)) => self.crash(host),
             Event::Exit(..) => {}
-            Event::Upgrade => self.upgrade(),
+            Event::Restart => self.restart_next(),
         }
     }
 

@@ -1,6 +1,6 @@
 //! Worlds whose nodes are in two zones. They measure their paths, and gateways place by what they report.
 
-use millrace_core::node::PathState;
+use millrace_scheduler::node::PathState;
 
 use crate::event::Host;
 use crate::plan::REPLICAS;

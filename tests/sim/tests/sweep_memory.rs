@@ -5,10 +5,11 @@
 use std::alloc::System;
 use std::time::Instant;
 
-use millrace_core::identity::Owner;
-use millrace_core::ids::BlockHash;
-use millrace_core::sampling::mix;
-use millrace_core::tier::{Cause, Found, Key, Quotas, Step, Sweep, Want};
+use millrace_scheduler::tier::{Found, Key, Quotas, Step, Sweep, Want};
+use millrace_types::identity::Owner;
+use millrace_types::ids::BlockHash;
+use millrace_types::sampling::mix;
+use millrace_types::tier::Cause;
 use peakmem_alloc::{INSTRUMENTED_SYSTEM, PeakMemAlloc, PeakMemAllocTrait};
 
 #[global_allocator]
@@ -55,7 +56,7 @@ mod slow {
                     for at in (0..records).map(|at| at * STRIDE % records) {
                         let (key, Some(stamp_us)) = (key(at), stamps[at as usize]) else { continue };
                         if sweep.listed(&key) == Want::Metadata {
-                            sweep.found(0, &Found::new(key, RECORD_BYTES, stamp_us));
+                            sweep.found(0, &Found { key, bytes: RECORD_BYTES, stamp_us });
                         }
                     }
                 }

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use millrace_core::cluster::Node;
-use millrace_core::message::{Adapter, AdapterCopy, Frame};
+use millrace_cluster::cluster::Node;
+use millrace_types::message::{Adapter, AdapterCopy, Frame};
 use tokio::time::{Instant, timeout_at};
 
 use super::super::Admin;
@@ -79,14 +79,9 @@ impl Admin {
         }
         for (node, _) in copies.outcomes.iter().filter(|(_, outcome)| *outcome == Some(AdapterCopy::Kept)) {
             let digests = vec![adapter.digest];
-            let frame =
-                if self.takes_indexes(node) { Frame::AdaptersRemovedAt(digests, index) } else { Frame::AdaptersRemoved(digests) };
+            let frame = Frame::AdaptersRemoved(digests, index);
             self.proposer.nodes.send_frame(&node.name, node.epoch, frame);
         }
-    }
-
-    fn takes_indexes(&self, node: &Node) -> bool {
-        self.proposer.nodes.details(&node.name, node.epoch).is_some_and(|own| own.shares_adapters)
     }
 
     async fn order_copies(&self, nodes: Vec<Node>, adapter: &Adapter) -> Copies {
@@ -94,12 +89,7 @@ impl Admin {
         let order = async |(index, node): (usize, &Node)| {
             let send = |id| {
                 let knows_the_order = self.proposer.nodes.details(&node.name, node.epoch).is_some_and(|own| own.copies_adapters);
-                let adapter = adapter.clone();
-                let frame = if self.takes_indexes(node) {
-                    Frame::CopyAdapterAt(id, adapter, applied)
-                } else {
-                    Frame::CopyAdapter(id, adapter)
-                };
+                let frame = Frame::CopyAdapter(id, adapter.clone(), applied);
                 knows_the_order && self.proposer.nodes.send_frame(&node.name, node.epoch, frame)
             };
             (index, self.adapter_copies.ask(&node.name, COPY_TIMEOUT, send).await)

@@ -1,9 +1,9 @@
-//! A cache report's advice as JSON and as sentences, and in money if the operator has given prices.
+//! A cache report's advice as actions and as sentences, and in money if the operator has given prices.
 
 use bytesize::ByteSize;
+use millrace_admin::Error;
+use millrace_admin::report::{self, Advice, Money, Prices};
 use millrace_control::history::{Action, ChangeCount, Fault, Part, Place, Remedy, Tally};
-use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 
 use crate::journal::cache::miss::{Name, part_name, place_of_change};
 
@@ -14,22 +14,9 @@ const GIB: f64 = (1u64 << 30) as f64;
 /// The names in one sentence.
 const NAMES_MAX: usize = 4;
 
-/// In any one currency.
-#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
-#[serde(default)]
-pub(crate) struct Prices {
-    gpu_hour: Option<f64>,
-    memory_gib_month: Option<f64>,
-    disk_gib_month: Option<f64>,
-    /// Without it, shared storage has the disks' price.
-    shared_gib_month: Option<f64>,
-}
-
-impl Prices {
-    pub(super) fn check(&self) -> Result<(), String> {
-        let mut all = [self.gpu_hour, self.memory_gib_month, self.disk_gib_month, self.shared_gib_month].into_iter().flatten();
-        if all.all(|price| price >= 0.0) { Ok(()) } else { Err("usage: a price cannot be negative".into()) }
-    }
+pub(super) fn check_prices(prices: &Prices) -> Result<(), Error> {
+    let mut all = [prices.gpu_hour, prices.memory_gib_month, prices.disk_gib_month, prices.shared_gib_month].into_iter().flatten();
+    if all.all(|price| price >= 0.0) { Ok(()) } else { Err(Error::usage("a price cannot be negative")) }
 }
 
 /// What is needed to word and to price one model's advice.
@@ -44,42 +31,49 @@ pub(super) struct Advisor<'a> {
 }
 
 impl Advisor<'_> {
-    /// The fields `advice` and `money` of a model.
-    pub fn view(&self, actions: &[Action]) -> Value {
+    /// The price of the prefill that the cache has saved.
+    pub fn money(&self) -> Option<Money> {
         let saved_us: u64 = self.totals.saved_prefill_us().map(|(_, us)| us).sum();
-        let money = self.price_of(saved_us as f64).map(|saved| json!({"saved": saved, "saved_per_month": self.per_month(saved)}));
-        let mut advice: Vec<Value> = actions.iter().map(|action| self.action_view(action)).collect();
-        rank(&mut advice);
-        json!({"advice": advice, "money": money})
+        let saved = self.price_of(saved_us as f64)?;
+        Some(Money { saved, saved_per_month: self.per_month(saved) })
     }
 
-    fn action_view(&self, Action { remedy, gain, .. }: &Action) -> Value {
+    pub fn advice(&self, actions: &[Action]) -> Vec<Advice> {
+        let mut advice = Vec::from_iter(actions.iter().map(|action| self.priced(action)));
+        rank(&mut advice);
+        advice
+    }
+
+    fn priced(&self, Action { remedy, gain, .. }: &Action) -> Advice {
         let saved_us = self.totals.token_us().map(|token_us| token_us * gain * self.totals.prompt_tokens as f64);
         let saving = saved_us.and_then(|us| self.price_of(us)).map(|saved| self.per_month(saved));
         let cost = self.cost_per_month(remedy);
-        let view = json!({
-            "text": self.sentence(remedy), "gain": gain, "saved_prefill_us": saved_us.map(|us| us as u64),
-            "saving_per_month": saving, "cost_per_month": cost,
-            "net_saving_per_month": saving.zip(cost).map(|(saving, cost)| saving - cost),
-        });
-        crate::admin::view::with(self.details(remedy), view)
+        Advice {
+            action: self.action(remedy),
+            text: self.sentence(remedy),
+            gain: *gain,
+            saved_prefill_us: saved_us.map(|us| us as u64),
+            saving_per_month: saving,
+            cost_per_month: cost,
+            net_saving_per_month: saving.zip(cost).map(|(saving, cost)| saving - cost),
+        }
     }
 
-    fn details(&self, remedy: &Remedy) -> Value {
+    fn action(&self, remedy: &Remedy) -> report::Action {
         let nodes = |faults: &[Fault]| distinct(faults.iter().map(|fault| (self.name)(fault.node)));
         match remedy {
             Remedy::KeepPrefix { tenant, change } => {
-                json!({"action": "keep_prefix", "part": change.part.as_str(), "tenant": tenant})
+                report::Action::KeepPrefix { part: change.part.as_str().into(), tenant: tenant.clone() }
             }
             Remedy::Grow { place, bytes, added_bytes } => {
-                json!({"action": "grow", "tier": place.as_str(), "bytes": bytes, "added_bytes": added_bytes})
+                report::Action::Grow { tier: place.as_str().into(), bytes: *bytes, added_bytes: *added_bytes }
             }
             Remedy::SpeedUpReads { faults, needed_bytes_per_s } => {
-                json!({"action": "speed_up_reads", "nodes": nodes(faults), "needed_bytes_per_s": needed_bytes_per_s})
+                report::Action::SpeedUpReads { nodes: nodes(faults), needed_bytes_per_s: *needed_bytes_per_s }
             }
-            Remedy::MendStorage { faults } => json!({"action": "mend_storage", "nodes": nodes(faults)}),
-            Remedy::SpeedUpWrites { faults } => json!({"action": "speed_up_writes", "nodes": nodes(faults)}),
-            Remedy::SurviveNodes { faults } => json!({"action": "add_shared_storage", "nodes": nodes(faults)}),
+            Remedy::MendStorage { faults } => report::Action::MendStorage { nodes: nodes(faults) },
+            Remedy::SpeedUpWrites { faults } => report::Action::SpeedUpWrites { nodes: nodes(faults) },
+            Remedy::SurviveNodes { faults } => report::Action::AddSharedStorage { nodes: nodes(faults) },
         }
     }
 
@@ -164,14 +158,14 @@ impl Advisor<'_> {
 }
 
 /// Sorts actions by their net saving. Those without one keep their order, between those that pay and those that do not.
-fn rank(advice: &mut [Value]) {
-    let net = |action: &Value| action["net_saving_per_month"].as_f64().unwrap_or(0.0);
+fn rank(advice: &mut [Advice]) {
+    let net = |advice: &Advice| advice.net_saving_per_month.unwrap_or(0.0);
     advice.sort_by(|a, b| net(b).total_cmp(&net(a)));
     // The second way to grow has the same gain as the first.
-    if let Some(other) = advice.iter_mut().filter(|action| action["action"] == "grow").nth(1)
-        && let Some((initial, rest)) = other["text"].as_str().and_then(|text| text.split_at_checked(1))
+    if let Some(other) = advice.iter_mut().filter(|advice| matches!(advice.action, report::Action::Grow { .. })).nth(1)
+        && let Some((initial, rest)) = other.text.split_at_checked(1)
     {
-        other["text"] = json!(format!("Or {}{rest}", initial.to_lowercase()));
+        other.text = format!("Or {}{rest}", initial.to_lowercase());
     }
 }
 
@@ -229,11 +223,20 @@ mod tests {
     #[test]
     fn prices_rank_the_advice_by_net_saving() {
         let ranked = |nets: [Option<f64>; 3]| {
-            let actions = [("grow", "Give"), ("grow", "Raise"), ("mend_storage", "Repair")].into_iter().zip(nets);
-            let mut advice: Vec<Value> =
-                actions.map(|((action, text), net)| json!({"action": action, "text": text, "net_saving_per_month": net})).collect();
+            let grow = report::Action::Grow { tier: "disk".into(), bytes: 2, added_bytes: 1 };
+            let mend = report::Action::MendStorage { nodes: Vec::new() };
+            let actions = [(grow.clone(), "Give"), (grow, "Raise"), (mend, "Repair")].into_iter().zip(nets);
+            let mut advice = Vec::from_iter(actions.map(|((action, text), net)| Advice {
+                action,
+                text: text.into(),
+                gain: 0.1,
+                saved_prefill_us: None,
+                saving_per_month: None,
+                cost_per_month: None,
+                net_saving_per_month: net,
+            }));
             rank(&mut advice);
-            advice.iter().map(|action| action["text"].clone()).collect::<Vec<_>>()
+            Vec::from_iter(advice.into_iter().map(|advice| advice.text))
         };
         assert_eq!(ranked([None; 3]), ["Give", "Or raise", "Repair"]);
         assert_eq!(ranked([Some(-158.0), Some(-17.0), None]), ["Repair", "Raise", "Or give"]);

@@ -1,9 +1,8 @@
 //! `--route split` while one role has no usable node.
 
 use millrace_control::place::Route;
-use millrace_core::route::policy::Fallback;
+use millrace_control::route::policy::Fallback;
 
-use super::decisions::Filter;
 use super::*;
 
 fn split() -> (World, Fake, Fake) {
@@ -26,7 +25,7 @@ async fn a_request_survives_the_last_prefill_node_and_says_so() {
     prefill.ticket().await;
     world.nodes.detach(&prefill.name, prefill.link);
     let ticket = decode.ticket().await;
-    world.dispatcher.token(decode.who.0, out(ticket.attempt, 0, true));
+    world.token(decode.who.0, out(ticket.attempt, 0, true));
     while request.next().await.is_some() {}
     let reason = Some(Fallback::NoPrefillNode);
     assert_eq!((ticket.decode, request.finish().await.fallback), (None, reason));
@@ -60,8 +59,9 @@ async fn a_new_request_waits_for_a_member_that_this_gateway_has_not_heard_yet() 
     let request = world.dispatcher.submit(spec(40)).unwrap();
     assert_eq!(request.nodes, []);
     let (sender, mut sent) = mpsc::unbounded_channel();
-    world.link("prefill-0", 3, who, Arc::new(move |message| sender.send(message).is_ok()));
-    let Some(Message::Assign(ticket)) = sent.recv().await else { panic!("an assignment") };
+    world.link("prefill-0", 3, who, Arc::new(move |frame| sender.send(frame).is_ok()));
+    let Some(Frame::Assignment(assignment)) = sent.recv().await else { panic!("an assignment") };
+    let ticket = assignment.ticket;
     assert_eq!((ticket.attempt.attempt, ticket.decode.unwrap().node), (0, decode.who.0));
 }
 

@@ -4,11 +4,10 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use futures_util::FutureExt;
 use millrace_api::adapters::Api;
-use millrace_core::message::{AttemptFailed, FailKind, Frame, Logprobs, PRIORITY_STEP_US, ScoredToken};
-use millrace_core::version::Version;
-use serde_json::Value;
+use millrace_control::request::{ANSWER_WAIT_MAX, REPORT_WAIT_MAX};
+use millrace_types::message::{AttemptFailed, FailKind, Logprobs};
+use serde_json::json;
 
-use super::request::{ANSWER_WAIT_MAX, REPORT_WAIT_MAX};
 use super::*;
 
 const BYTES: u64 = 4096;
@@ -37,14 +36,14 @@ impl Split {
         spec.timings = timings;
         let mut request = world.dispatcher.clone().recording(&call).submit(spec).unwrap();
         let attempt = prefill.ticket().await.attempt;
-        world.dispatcher.token(prefill.who.0, out(attempt, 0, false));
+        world.token(prefill.who.0, out(attempt, 0, false));
         assert!(matches!(request.next().await, Some(Output::Token { index: 0, .. })));
         Self { world, prefill, decode, request, attempt, counted }
     }
 
     /// The decode node sends the second token, which reaches the client at once.
     async fn second_token(&mut self, last: bool) {
-        self.world.dispatcher.token(self.decode.who.0, out(self.attempt, 1, last));
+        self.world.token(self.decode.who.0, out(self.attempt, 1, last));
         assert!(matches!(self.request.next().await, Some(Output::Token { index: 1, .. })));
         if last {
             assert!(matches!(self.request.next().await, Some(Output::Finished { .. })));
@@ -54,7 +53,7 @@ impl Split {
     fn report(&self, from: NodeId) {
         let (attempt, node) = (self.attempt, self.decode.name.clone());
         let stats = HandoverStats { attempt, node, bytes: BYTES, blocks_sent: 3, blocks_had: 0, transfer_us: 9, exposed_us: 7 };
-        self.world.dispatcher.handover(from, stats);
+        self.world.hear(from, NodeEvent::Transferred(stats));
     }
 
     /// The statistics, if the request's task gets to them without any time passing.
@@ -68,10 +67,14 @@ impl Split {
     fn assert_reported(&self) {
         let dispatcher = &self.world.dispatcher;
         assert_eq!(self.counted.load(Relaxed), BYTES);
-        assert_eq!(dispatcher.decisions().list(0, 9, None)[0].observed.exposed_us, Some(7));
-        let totals = serde_json::json!({"count": 1, "bytes": BYTES, "exposed_us": 7});
+        assert_eq!(self.world.records(None)[0].observed.exposed_us, Some(7));
+        let totals = json!({"count": 1, "bytes": BYTES, "exposed_us": 7});
         assert_eq!(serde_json::to_value(dispatcher.journal().transfer_totals()).unwrap(), totals);
-        let journal = dispatcher.journal().newest(1, |_| true, |record| (record.summary(), record.attempts(|_| Value::Null)));
+        let journal = dispatcher.journal().newest(
+            1,
+            |_| true,
+            |record| (json!(record.summary()), json!(record.attempts(|_| Default::default()))),
+        );
         assert_eq!((journal[0].0["kv_bytes"].as_u64(), journal[0].1[0]["transfer"]["bytes"].as_u64()), (Some(BYTES), Some(BYTES)));
     }
 }
@@ -95,7 +98,7 @@ async fn timings_wait_for_the_report_after_the_last_token_and_after_a_stop_strin
         split.second_token(last).await;
         assert_eq!(split.stats().await, None);
         assert!(split.prefill.sent.try_recv().is_err(), "a cancellation could suppress the report");
-        assert_eq!(split.decode.sent.try_recv().ok(), (!last).then_some(Message::Cancel(split.attempt)));
+        assert_eq!(split.decode.sent.try_recv().ok(), (!last).then_some(cancel(split.attempt)));
         split.report(split.prefill.who.0);
         assert_eq!(split.stats().await.unwrap().usage.timings.handover.unwrap().bytes, BYTES);
         split.assert_reported();
@@ -110,7 +113,7 @@ async fn the_wait_ends_at_once_when_the_prefill_node_is_lost_or_fails() {
         let failed = AttemptFailed { attempt: split.attempt, kind: FailKind::PeerLost, detail: String::new() };
         match lost {
             true => split.world.nodes.detach(&split.prefill.name, split.prefill.link),
-            false => split.world.dispatcher.failed(split.prefill.who.0, failed),
+            false => split.world.hear(split.prefill.who.0, NodeEvent::Failed(failed)),
         }
         assert_eq!(split.stats().await.unwrap().usage.timings.handover, None);
     }
@@ -141,52 +144,32 @@ async fn the_report_of_an_attempt_that_has_moved_is_counted() {
     let next = split.prefill.ticket().await.attempt;
     split.report(split.prefill.who.0);
     split.assert_reported();
-    split.world.dispatcher.token(split.prefill.who.0, out(next, 2, true));
+    split.world.token(split.prefill.who.0, out(next, 2, true));
     while split.request.next().await.is_some() {}
     assert_eq!(split.request.finish().await.usage.timings.handover.unwrap().attempt, split.attempt);
 }
 
-/// Gives the node a link of this protocol version.
-fn speaking(world: &World, fake: &mut Fake, version: Version) -> mpsc::UnboundedReceiver<Frame> {
-    let (sender, sent) = mpsc::unbounded_channel();
-    fake.link = world.nodes.connect(Instant::now(), &fake.name, fake.instance, version, Arc::new(move |f| sender.send(f).is_ok()));
-    loaded(world, fake, 0);
-    world.nodes.answered(Instant::now() + Duration::from_secs(3600), &fake.name, fake.link);
-    sent
-}
-
 #[tokio::test]
-async fn options_reach_only_nodes_that_know_them_and_scores_stay_with_their_token() {
-    for version in [Version::V3, Version::V4] {
-        let mut world = World::new();
-        let mut old = world.join("decode-0", Role::Decode, 1);
-        let mut spec = spec(20);
-        (spec.options.logits.logprobs, spec.priority) = (Some(0), -3);
-        assert!(matches!(world.dispatcher.submit(spec.clone()), Err(SubmitError::NotReady(why)) if why.contains("protocol 3")));
-        let mut node = world.join("decode-1", Role::Decode, 2);
-        let mut sent = speaking(&world, &mut node, version);
-        let mut request = world.dispatcher.submit(spec.clone()).unwrap();
-        let Ok(Frame::Assignment(assignment)) = sent.try_recv() else { panic!("an assignment") };
-        assert!(old.sent.try_recv().is_err());
-        assert_eq!((&assignment.options, assignment.priority), (&spec.options, -3));
-        assert_eq!(assignment.ticket.budget_us, ANSWER_WAIT_MAX.as_micros() as u64, "the priority is not in the budget");
-        let scored = |index: u32| {
-            let mut token = ScoredToken::new(out(assignment.ticket.attempt, index, false));
-            token.scores.token = Some(Logprobs::new(-1.0, index + 1, Vec::new()));
-            token
-        };
-        [1, 0].into_iter().for_each(|index| world.dispatcher.hear(node.who.0, NodeEvent::Token(scored(index))));
-        for index in 0..2 {
-            assert_eq!(request.next().await, Some(Output::Token { index, token: 50 + index, scores: scored(index).scores }));
-        }
-    }
-}
-
-#[tokio::test]
-async fn a_node_of_protocol_2_gets_the_priority_in_its_budget() {
+async fn options_reach_the_node_and_scores_stay_with_their_token() {
     let mut world = World::new();
-    let (mut node, mut spec) = (world.join("decode-0", Role::Decode, 1), spec(20));
-    spec.priority = 2;
-    let _request = world.dispatcher.submit(spec).unwrap();
-    assert_eq!(node.ticket().await.budget_us, ANSWER_WAIT_MAX.as_micros() as u64 + 2 * PRIORITY_STEP_US);
+    let mut node = world.join("decode-0", Role::Decode, 1);
+    let mut spec = RequestSpec { priority: -3, ..spec(20) };
+    spec.options.logits.logprobs = Some(0);
+
+    let mut request = world.submit(spec.clone()).unwrap();
+    let Ok(Frame::Assignment(assignment)) = node.sent.try_recv() else { panic!("an assignment") };
+    assert_eq!((&assignment.options, assignment.priority), (&spec.options, -3));
+    assert_eq!(assignment.ticket.budget_us, ANSWER_WAIT_MAX.as_micros() as u64, "the priority is not in the budget");
+
+    let scored = |index: u32| {
+        let mut token = ScoredToken::new(out(assignment.ticket.attempt, index, false));
+        token.scores.token = Some(Logprobs::new(-1.0, index + 1, Vec::new()));
+        token
+    };
+    for index in [1, 0] {
+        world.hear(node.who.0, NodeEvent::Token(scored(index)));
+    }
+    for index in 0..2 {
+        assert_eq!(request.next().await, Some(Output::Token { index, token: 50 + index, scores: scored(index).scores }));
+    }
 }

@@ -8,9 +8,7 @@ async fn a_request_does_not_pass_to_a_new_tenant_of_its_name() {
     let mut node = world.join("decode-0", Role::Decode, 1);
     let put = |key| Command::PutTenant { name: "acme".into(), key: TenantKey([key; 32]) };
     world.apply(&put(1));
-    let Prompt { tokens, sampling, .. } = prompt(20);
-    let mut spec = RequestSpec::new("acme".into(), tokens, sampling);
-    spec.tenant_key = Some(TenantKey([1; 32]));
+    let spec = RequestSpec { tenant: "acme".into(), tenant_key: Some(TenantKey([1; 32])), ..spec(20) };
     let mut running = world.dispatcher.submit(spec.clone()).unwrap();
     node.ticket().await;
     // The request's task does not run between these two.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use millrace_api::adapters::stored::ResponseId;
-use millrace_core::identity::Owner;
+use millrace_types::identity::Owner;
 use tokio::time::Instant;
 
 use super::objects::Written;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use axum::http::StatusCode;
 use bytes::Bytes;
 use futures_util::TryStreamExt;
@@ -51,11 +51,11 @@ pub(super) struct Objects {
 }
 
 /// What is wrong with the store, for operators.
-#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
-pub(crate) struct Fault {
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Fault {
     /// `full`, `hanging`, `failing` or `not_deleting`.
-    pub(crate) state: &'static str,
-    error: String,
+    pub(super) state: &'static str,
+    pub(super) error: String,
 }
 
 impl Fault {
@@ -132,7 +132,6 @@ impl Objects {
                 let s3 = s3.with_bucket_name(bucket).with_retry(retry).build()?;
                 (Arc::new(PrefixStore::new(s3, Path::parse(prefix).context("the prefix")?)), None)
             }
-            _ => bail!("this kind of store is not supported"),
         };
         Ok(Self {
             store,

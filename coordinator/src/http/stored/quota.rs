@@ -6,7 +6,7 @@
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
-use millrace_core::identity::Owner;
+use millrace_types::identity::Owner;
 
 /// The least that an object counts, which bounds their number.
 const OBJECT_BYTES_MIN: u64 = 4096;

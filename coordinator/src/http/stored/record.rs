@@ -4,10 +4,10 @@
 //! references mostly name it, and then need only the object's beginning.
 //!
 //! The response's large `tools` and `instructions` are objects of their own, named by their hashes. The record has `null` in their
-//! place, so a release that knows no such objects can still continue its chain.
+//! place.
 //!
 //! A thread's turn has the same format. Its output items are the request's messages and the reply, and its last line has the thread's
-//! `system` and `tools`. So a release that knows no threads sweeps them correctly.
+//! `system` and `tools`. So one sweep serves both.
 
 use axum::http::StatusCode;
 use bytes::Bytes;

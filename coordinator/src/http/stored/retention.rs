@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::anyhow;
 use millrace_api::response_store::TTL_DEFAULT;
-use millrace_core::identity::Owner;
+use millrace_types::identity::Owner;
 use object_store::path::Path;
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};

@@ -24,18 +24,19 @@ use axum::http::StatusCode;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use millrace_admin::health::StoreFault;
 use millrace_api::adapters::Api;
 use millrace_api::adapters::stored::{Finished, Item, ResponseId};
 use millrace_api::response_store::ResponseStoreArgs;
-use millrace_core::identity::Owner;
-use millrace_memory::Hold;
+use millrace_host::Hold;
+use millrace_types::identity::Owner;
 use object_store::ObjectMeta;
 use object_store::path::Path;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::cache::{Cache, Entry, Key};
-use super::objects::{Fault, Objects, Written};
+use super::objects::{Objects, Written};
 use super::quota::Quotas;
 use super::record::{self, CHAIN_MAX, Encoded, Kind, Links, Record, Turn};
 use super::retention::Retention;
@@ -116,8 +117,8 @@ impl Store {
         Ok(Some(Arc::new(Self { objects, quotas, given_ttl, retention, cache: Mutex::default(), unwritten: Mutex::default() })))
     }
 
-    pub(crate) fn fault(&self) -> Option<Fault> {
-        self.objects.fault()
+    pub(crate) fn fault(&self) -> Option<StoreFault> {
+        self.objects.fault().map(|fault| StoreFault { state: fault.state.to_owned(), error: fault.error })
     }
 
     pub(crate) fn quota_bytes(&self) -> u64 {

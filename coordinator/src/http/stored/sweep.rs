@@ -8,13 +8,13 @@ use anyhow::anyhow;
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use millrace_admin::tenants::StoredResponses;
 use millrace_api::adapters::stored::ResponseId;
 use millrace_control::freshness;
 use millrace_control::types::DEFAULT_TENANT;
-use millrace_core::identity::Owner;
+use millrace_types::identity::Owner;
 use object_store::ObjectMeta;
 use object_store::path::Path;
-use serde_json::{Value, json};
 use tokio::time::sleep;
 use tracing::warn;
 
@@ -108,14 +108,13 @@ impl Store {
     }
 
     /// Counts a tenant's responses for an operator. With `unused_for`, it first removes the conversations that have had no response for so long.
-    pub(crate) async fn inspect(&self, space: Space, unused_for: Option<Duration>) -> anyhow::Result<Value> {
+    pub(crate) async fn inspect(&self, space: Space, unused_for: Option<Duration>) -> anyhow::Result<StoredResponses> {
         let lifetime = self.lifetime().min(unused_for.unwrap_or(Duration::MAX));
-        let mut counts = self.sweep(space, lifetime, Standing::Exists).await?;
+        let counts = self.sweep(space, lifetime, Standing::Exists).await?;
         if unused_for.is_some() {
             self.bury(space.below(format!("{TOMBSTONES}/{PRUNED}"))).await.map_err(|error| anyhow!(error.message))?;
         }
-        (counts["quota_bytes"], counts["ttl_s"]) = (self.quota_bytes().into(), self.ttl().as_secs().into());
-        Ok(counts)
+        Ok(StoredResponses { quota_bytes: self.quota_bytes(), ttl_s: self.ttl().as_secs(), ..counts })
     }
 
     pub(super) async fn write_tombstones(&self) {
@@ -129,7 +128,7 @@ impl Store {
     }
 
     /// Removes what has been unused for `lifetime`, and tells the quota what is left. Returns the counts.
-    async fn sweep(&self, space: Space, lifetime: Duration, standing: Standing) -> anyhow::Result<Value> {
+    async fn sweep(&self, space: Space, lifetime: Duration, standing: Standing) -> anyhow::Result<StoredResponses> {
         let began = Instant::now();
         self.quotas.lock().begin_sweep(space.tenant);
         let tombstone_lifetime = if standing == Standing::Exists { self.ttl() } else { lifetime }.min(2 * cache::LIFETIME);
@@ -137,7 +136,7 @@ impl Store {
         let swept = sweep.run(tombstone_lifetime).await;
         let Counted { responses, bytes, removed, .. } = sweep.counted;
         self.quotas.lock().end_sweep(space.tenant, began..Instant::now(), swept.is_ok().then_some(sweep.counted));
-        swept.map(|()| json!({"responses": responses, "bytes": bytes, "removed": removed}))
+        swept.map(|()| StoredResponses { responses, bytes, removed, ..StoredResponses::default() })
     }
 
     /// Another gateway may have been faster.

@@ -10,7 +10,7 @@ use futures_util::FutureExt;
 use millrace_api::adapters::stored::{Finished, Request, ResponseId};
 use millrace_api::adapters::{Api, thread};
 use millrace_api::response_store::ResponseStoreArgs;
-use millrace_core::identity::Owner;
+use millrace_types::identity::Owner;
 use object_store::aws::AmazonS3Builder;
 use serde_json::{Value, json};
 
@@ -55,7 +55,7 @@ impl Shared {
 }
 
 fn access(store: &Arc<Store>, tenant: Owner) -> Access {
-    Access::new(store.clone(), Space { cluster: CLUSTER, tenant }, Parsing::new(1, millrace_memory::Budget::default()).of("t"))
+    Access::new(store.clone(), Space { cluster: CLUSTER, tenant }, Parsing::new(1, millrace_host::Budget::default()).of("t"))
 }
 
 /// Stores response `id`, and returns the texts of its prompt.
@@ -266,7 +266,7 @@ async fn a_chain_and_its_tools_stay_for_as_long_as_its_last_response() {
     shared.pass(31 * DAY);
     assert_eq!(turn(&store, 5).await.unwrap_err().code, "previous_response_not_found");
     let counts = store.inspect(SPACE, None).await.unwrap();
-    assert_eq!((&counts["removed"], &counts["bytes"]), (&json!(4), &json!(0)));
+    assert_eq!((counts.removed, counts.bytes), (4, 0));
     assert!(!shared.file(TENANT, 1).parent().unwrap().exists(), "nothing is left");
 }
 
@@ -282,9 +282,9 @@ async fn repeated_tools_are_stored_and_counted_once() {
     assert!(!store.is_at_quota(TENANT));
     assert_eq!(answer(access(&store, TENANT), 11, json!({"input": "q"})).await.unwrap_err().code, "store_quota_exceeded");
     assert!(store.is_at_quota(TENANT));
-    assert_eq!(store.inspect(SPACE, None).await.unwrap()["bytes"], 10 * 4096 + tools.to_string().len());
-    assert_eq!(store.inspect(SPACE, Some(DAY)).await.unwrap()["removed"], 0);
-    assert_eq!(store.inspect(SPACE, Some(Duration::ZERO)).await.unwrap()["removed"], 10);
+    assert_eq!(store.inspect(SPACE, None).await.unwrap().bytes, 10 * 4096 + tools.to_string().len() as u64);
+    assert_eq!(store.inspect(SPACE, Some(DAY)).await.unwrap().removed, 0);
+    assert_eq!(store.inspect(SPACE, Some(Duration::ZERO)).await.unwrap().removed, 10);
     assert_eq!((store.is_at_quota(TENANT), store.bytes_of(TENANT)), (false, 0));
 }
 
@@ -365,7 +365,7 @@ async fn a_thread_grows_in_proportion_to_its_turns_and_branches_anywhere() {
         assert_eq!(body["system"], "x".repeat(50_000));
         want.push(format!("a{id}"));
     }
-    assert_eq!(gateways[0].inspect(SPACE, None).await.unwrap()["bytes"], 70 * 4096 + 50_002);
+    assert_eq!(gateways[0].inspect(SPACE, None).await.unwrap().bytes, 70 * 4096 + 50_002);
     let branch = thread_turn(access(&shared.gateway(&[]), TENANT), 100, Some(2)).await.unwrap();
     assert_eq!(contents(&branch), ["q1", "a1", "q2", "a2", "q100"]);
 }
@@ -393,5 +393,5 @@ async fn a_thread_is_found_only_as_a_thread_of_its_tenant_until_it_expires_or_is
     assert_eq!(code(TENANT, 5).await, "thread_not_found");
     shared.pass(31 * DAY);
     assert_eq!(code(TENANT, 4).await, "thread_not_found");
-    assert_eq!(store.inspect(SPACE, None).await.unwrap()["bytes"], 0);
+    assert_eq!(store.inspect(SPACE, None).await.unwrap().bytes, 0);
 }

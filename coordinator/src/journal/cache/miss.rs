@@ -1,71 +1,80 @@
-//! A cache miss as JSON, with sentences that every client can show.
+//! A cache miss as the APIs show it, with sentences that every client can show.
 
 use std::time::Instant;
 
 use bytesize::ByteSize;
+use millrace_admin::Ordered;
+use millrace_admin::misses::{CacheMiss, Eviction, MissReason, PromptChange};
 use millrace_control::history::{Cause, Change, Explanation, Part, Place, Reason};
-use millrace_core::ids::NodeId;
-use millrace_net::telemetry::trace::unix_ms;
-use serde_json::{Map, Value, json};
+use millrace_telemetry::trace::unix_ms;
+use millrace_types::ids::NodeId;
 
 pub(crate) type Name<'a> = &'a dyn Fn(NodeId) -> String;
 
-pub(crate) fn view(miss: &Explanation, name: Name) -> Value {
+pub(crate) fn view(miss: &Explanation, name: Name) -> CacheMiss {
     let reasons = miss.reasons();
-    let mut tokens = Map::new();
+    let mut tokens: Vec<(String, u64)> = Vec::new();
     for (reason, count) in &reasons {
-        let sum = tokens.entry(released_cause(reason).as_str()).or_insert(json!(0));
-        *sum = json!(sum.as_u64().unwrap_or(0) + u64::from(*count));
+        let cause = documented_cause(reason).as_str();
+        match tokens.iter_mut().find(|(known, _)| known == cause) {
+            Some((_, sum)) => *sum += u64::from(*count),
+            None => tokens.push((cause.to_owned(), u64::from(*count))),
+        }
     }
-    let first = |cause: Cause| reasons.iter().map(|(reason, _)| reason).find(|reason| released_cause(reason) == cause);
-    let evicted = first(Cause::Evicted)
-        .map(|reason| json!({"at_ms": reason.at_ms, "node": reason.node.map(name), "tier": reason.place.map(Place::as_str)}));
+
+    let first = |cause: Cause| reasons.iter().map(|(reason, _)| reason).find(|reason| documented_cause(reason) == cause);
+    let evicted =
+        first(Cause::Evicted).map(|reason| Eviction { at_ms: reason.at_ms, node: reason.node.map(name), tier: tier(reason) });
     let sentences: Vec<String> = reasons.iter().map(|(reason, count)| sentence(miss, reason, *count, name)).collect();
-    json!({
-        "cause": cause_name(miss),
-        "tokens": tokens,
-        "reasons": reasons.iter().map(|(reason, count)| reason_view(reason, *count, name)).collect::<Value>(),
-        "changed": miss.change.map(|change| change_view(miss, change)),
-        "evicted": evicted,
-        "passed_over": first(Cause::PassedOver).and_then(|reason| reason.node).map(name),
-        "explanation": sentences.join(" "),
-    })
+    CacheMiss {
+        cause: cause_name(miss).to_owned(),
+        tokens: Ordered(tokens),
+        reasons: reasons.iter().map(|(reason, count)| reason_view(reason, *count, name)).collect(),
+        changed: miss.change.map(|change| change_view(miss, change)),
+        evicted,
+        passed_over: first(Cause::PassedOver).and_then(|reason| reason.node).map(name),
+        explanation: sentences.join(" "),
+    }
 }
 
 /// The main cause, as a request's record names it.
 pub(crate) fn cause_name(miss: &Explanation) -> &'static str {
     match miss.cause() {
-        Cause::Deleted => miss.reasons().first().map_or(Cause::Deleted, |(reason, _)| released_cause(reason)).as_str(),
+        Cause::Deleted => miss.reasons().first().map_or(Cause::Deleted, |(reason, _)| documented_cause(reason)).as_str(),
         cause => cause.as_str(),
     }
 }
 
-/// Programs written against 0.4 expect `evicted` after `cache evict --all`.
-const fn released_cause(reason: &Reason) -> Cause {
+/// The documented cause after `cache evict --all` is `evicted`.
+const fn documented_cause(reason: &Reason) -> Cause {
     if reason.is_flush { Cause::Evicted } else { reason.cause }
 }
 
-fn reason_view(reason: &Reason, tokens: u32, name: Name) -> Value {
-    json!({
-        "cause": reason.cause.as_str(),
-        "tokens": tokens,
-        "node": reason.node.map(name),
-        "tier": reason.place.map(Place::as_str),
-        "at_ms": reason.at_ms,
-        "read_bytes_per_s": (reason.read_bytes_per_s > 0).then_some(reason.read_bytes_per_s),
-    })
+fn tier(reason: &Reason) -> Option<String> {
+    reason.place.map(|place| place.as_str().to_owned())
 }
 
-fn change_view(miss: &Explanation, change: Change) -> Value {
-    json!({
-        "part": change.part.as_str(),
-        "message": if let Part::Message(index) = change.part { Some(index) } else { None },
-        "reordered": change.is_reordered,
-        "same_tokens": change.same_tokens,
-        "would_hit_tokens": miss.reusable_tokens_without_change(),
-        "earlier_tokens": change.earlier_tokens,
-        "earlier_at_ms": change.earlier_at_ms,
-    })
+fn reason_view(reason: &Reason, tokens: u32, name: Name) -> MissReason {
+    MissReason {
+        cause: reason.cause.as_str().to_owned(),
+        tokens,
+        node: reason.node.map(name),
+        tier: tier(reason),
+        at_ms: reason.at_ms,
+        read_bytes_per_s: (reason.read_bytes_per_s > 0).then_some(reason.read_bytes_per_s),
+    }
+}
+
+fn change_view(miss: &Explanation, change: Change) -> PromptChange {
+    PromptChange {
+        part: change.part.as_str().to_owned(),
+        message: if let Part::Message(index) = change.part { Some(index) } else { None },
+        reordered: change.is_reordered,
+        same_tokens: change.same_tokens,
+        would_hit_tokens: miss.reusable_tokens_without_change(),
+        earlier_tokens: change.earlier_tokens,
+        earlier_at_ms: change.earlier_at_ms,
+    }
 }
 
 fn sentence(miss: &Explanation, reason: &Reason, tokens: u32, name: Name) -> String {

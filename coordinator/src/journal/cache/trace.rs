@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use millrace_control::history::BlockRun;
-use millrace_core::sampling::mix;
-use serde::Serialize;
+use millrace_admin::trace::BlockRun;
+use millrace_admin::trace::TraceRow;
+use millrace_types::sampling::mix;
 
 use super::Prompt;
 
@@ -16,26 +16,34 @@ const ROW_IDS: usize = 8;
 const RUN_IDS: usize = 2;
 
 /// A line of a Mooncake trace, but with Unix time, and with names to select by.
-#[derive(Debug, Serialize)]
+#[derive(Debug)]
 pub(crate) struct Row {
     pub timestamp: u64,
     pub duration_ms: u64,
     pub input_length: u32,
     pub output_length: u32,
-    #[serde(flatten)]
     pub sharing: Sharing,
     pub model: String,
     pub tenant: String,
 }
 
 /// What a trace says about the prefix of a prompt.
-#[derive(Debug, Serialize)]
+#[derive(Debug)]
 pub(crate) struct Sharing {
     hash_ids: Vec<u64>,
     fine_blocks: Vec<BlockRun>,
     cached_tokens: u32,
     /// Tells the sessions of all tenants apart. The recorder writes a serial number in its place.
     session: Option<u64>,
+}
+
+impl Row {
+    /// Without the names to select by.
+    pub(crate) fn into_trace(self) -> TraceRow {
+        let Self { timestamp, duration_ms, input_length, output_length, sharing, .. } = self;
+        let Sharing { hash_ids, fine_blocks, cached_tokens, session } = sharing;
+        TraceRow { timestamp, duration_ms, input_length, output_length, hash_ids, fine_blocks, cached_tokens, session }
+    }
 }
 
 impl Sharing {

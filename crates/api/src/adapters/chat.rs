@@ -11,13 +11,13 @@ use serde_json::{Value, json};
 use super::choices::Choices;
 use super::foreign::{self, Route};
 use super::parts::content;
-use super::{Answer, Api, Event, Head, Writer, logprobs, tool_media};
+use super::{Accepted, Answer, Api, Event, Head, Writer, logprobs, tool_media};
 use crate::chat::{BARRED, Chat, Delta, ToolChoice};
 use crate::error::ApiError;
 use crate::fields::Fields;
 use crate::generation::prompt::{Encoding, Prompts};
 use crate::generation::sampling::{Dialect, constraint};
-use crate::generation::{Accepted, Context, Generation};
+use crate::generation::{Context, Generation};
 use crate::transcript::{Counts, End, Token};
 
 /// Templates' variables for the reasoning of earlier turns, each with the value that keeps it.

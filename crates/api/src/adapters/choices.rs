@@ -1,6 +1,6 @@
 //! What chat and completions share: a list of `choices`, a usage chunk and `[DONE]`.
 
-use millrace_core::ids::TokenId;
+use millrace_types::ids::TokenId;
 use serde_json::{Value, json};
 
 use super::logprobs::Names;

@@ -7,12 +7,12 @@ use super::foreign::{self, Route};
 use super::infill::{self, Infill};
 use super::logprobs::{self, Position};
 use super::parts::content;
-use super::{Answer, Api, Event, Head, Writer};
+use super::{Accepted, Answer, Api, Event, Head, Writer};
 use crate::error::ApiError;
 use crate::fields::Fields;
 use crate::generation::prompt::{self, Encoding, Prompts};
 use crate::generation::sampling::{Dialect, constraint};
-use crate::generation::{Accepted, Context, Generation};
+use crate::generation::{Context, Generation};
 use crate::request::COMPLETION_TOKENS_DEFAULT;
 use crate::transcript::{Counts, End, Finish, Token};
 

@@ -5,7 +5,7 @@ mod pairs;
 mod scores;
 
 use millrace_checkpoint::EmbeddingConfig;
-use millrace_core::ids::TokenId;
+use millrace_types::ids::TokenId;
 use serde_json::{Value, json};
 
 use super::foreign::{self, Route};
@@ -28,7 +28,6 @@ const FOREIGN_IDS: &str = "has token ids, which may be those of another tokenize
     check_embedding_ctx_length=False), or set `model_token_ids` to true if they are this model's";
 
 /// A validated request.
-#[non_exhaustive]
 pub struct Embeddings {
     /// None is empty or longer than the context.
     pub inputs: Vec<Vec<TokenId>>,

@@ -4,7 +4,7 @@
 //! the markers as ids, so an edited file cannot spell a marker.
 
 use millrace_checkpoint::{Checkpoint, TextCodec};
-use millrace_core::ids::TokenId;
+use millrace_types::ids::TokenId;
 use serde_json::Value;
 
 use crate::error::ApiError;

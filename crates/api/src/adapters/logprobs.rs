@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 
 use millrace_checkpoint::TextCodec;
-use millrace_core::ids::TokenId;
-use millrace_core::message::{Logprobs, TOP_LOGPROBS_MAX};
+use millrace_types::ids::TokenId;
+use millrace_types::message::{Logprobs, TOP_LOGPROBS_MAX};
 use serde_json::{Map, Value, json};
 
 use crate::error::ApiError;

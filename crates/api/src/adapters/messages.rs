@@ -9,6 +9,7 @@ mod tools;
 use axum::http::StatusCode;
 use serde_json::{Value, json};
 
+use super::Accepted;
 use super::chat::{can_keep_reasoning, keep_reasoning, set_effort, set_thinking, with_template_fields};
 use super::tool_media;
 use crate::chat::{Chat, ToolChoice};
@@ -16,7 +17,7 @@ use crate::error::ApiError;
 use crate::fields::{Fields, Object};
 use crate::generation::prompt::{Encoding, Prompts};
 use crate::generation::sampling::{Dialect, constraint};
-use crate::generation::{Accepted, Context, Generation};
+use crate::generation::{Context, Generation};
 use edits::Edits;
 use tools::Toolbox;
 

@@ -11,6 +11,7 @@ mod tools;
 
 use serde_json::{Value, json};
 
+use super::Accepted;
 use super::chat::{choose_tools, guidance, joined_name, with_template_fields};
 use super::logprobs::{self, Names, TextLogprobs};
 use super::tool_media;
@@ -20,7 +21,7 @@ use crate::fields::{Fields, Object};
 use crate::generation::prompt::{Encoding, Prompts};
 use crate::generation::sampling::{Dialect, constraint};
 use crate::generation::written::Marked;
-use crate::generation::{Accepted, Context, Generation, truncation};
+use crate::generation::{Context, Generation, truncation};
 use output::{ResponseWriter, Shape};
 pub(super) use tools::is_hosted;
 use tools::{Targets, Toolbox};

@@ -152,17 +152,17 @@ impl Calls {
     }
 
     /// The pieces that announce a call in the middle of text.
-    pub fn triggers(&self) -> impl Iterator<Item = &'static str> {
+    pub(crate) fn triggers(&self) -> impl Iterator<Item = &'static str> {
         self.syntaxes.iter().filter(|_| !self.tools.callable.is_empty()).filter_map(Syntax::trigger)
     }
 
     /// Whether `text` begins with a call's header.
-    pub fn sees_call(&self, text: &str, ended: bool) -> Result<bool, Miss> {
+    pub(crate) fn sees_call(&self, text: &str, ended: bool) -> Result<bool, Miss> {
         Ok(self.any_header(Place::Middle, text, ended)?.is_some())
     }
 
     /// Whether the markup that comes next is in open code. The step must then take nothing, so that the parser can look ahead.
-    pub fn suspects_quote(&mut self) -> bool {
+    pub(crate) fn suspects_quote(&mut self) -> bool {
         self.markdown.skip_call();
         if self.quoting == Quoting::Possible && self.markdown.is_in_code() && !self.tools.callable.is_empty() {
             self.quoting = Quoting::Suspected;
@@ -171,7 +171,7 @@ impl Calls {
     }
 
     /// Makes this the copy that reads ahead, for which only a call's syntax matters.
-    pub fn begin_probing(&mut self) {
+    pub(crate) fn begin_probing(&mut self) {
         self.quoting = Quoting::Probing;
         self.calls_max = usize::MAX;
         self.has_grammar = false;
@@ -185,7 +185,7 @@ impl Calls {
     }
 
     /// Takes note of text outside calls.
-    pub fn note_text(&mut self, text: &str) {
+    pub(crate) fn note_text(&mut self, text: &str) {
         self.text_bytes += text.len();
         self.markdown.push_str(text);
     }

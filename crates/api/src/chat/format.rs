@@ -309,7 +309,7 @@ impl Syntax {
     }
 
     /// The tags that may follow a call's arguments.
-    pub fn closing_markers(&self) -> Vec<&'static str> {
+    pub(crate) fn closing_markers(&self) -> Vec<&'static str> {
         let is_tag = |piece: &&str| piece.len() > 2 && piece.starts_with(['<', '[', '`']);
         [self.tail, self.close, self.head, self.open].concat().into_iter().filter(is_tag).collect()
     }
@@ -320,7 +320,7 @@ impl Syntax {
     }
 
     /// Whether it is DeepSeek's DSML.
-    pub fn is_typed(&self) -> bool {
+    pub(crate) fn is_typed(&self) -> bool {
         matches!(&self.body, Body::Tags(tags) if tags.typed)
     }
 

@@ -66,7 +66,7 @@ enum Line {
 }
 
 impl Markdown {
-    pub fn is_in_code(&self) -> bool {
+    pub(crate) fn is_in_code(&self) -> bool {
         self.fence.is_some() || !self.spans.is_empty() || self.run.is_some()
     }
 
@@ -102,7 +102,7 @@ impl Markdown {
     }
 
     /// Passes over a call, whose own backticks delimit nothing.
-    pub fn skip_call(&mut self) {
+    pub(crate) fn skip_call(&mut self) {
         self.peek('<');
         if self.line == Line::Closing {
             self.close_block();
@@ -117,7 +117,7 @@ impl Markdown {
     }
 
     /// Takes the open delimiters for lone ones.
-    pub fn leave_code(&mut self) {
+    pub(crate) fn leave_code(&mut self) {
         *self = Self { has_prose: self.has_prose, ..Self::default() };
     }
 

@@ -42,7 +42,7 @@ impl Types {
     }
 
     /// Of the arguments that a tool does not declare.
-    pub fn of_other_keys(parameters: &Value) -> Self {
+    pub(crate) fn of_other_keys(parameters: &Value) -> Self {
         // No tag has an empty key.
         Self::of(parameters, "")
     }
@@ -106,20 +106,20 @@ impl Types {
         self.number || self.boolean || self.array || self.object
     }
 
-    pub fn allows_string(&self) -> bool {
+    pub(crate) fn allows_string(&self) -> bool {
         self.string
     }
 
-    pub fn allows_array(&self) -> bool {
+    pub(crate) fn allows_array(&self) -> bool {
         self.array
     }
 
-    pub fn allows_object(&self) -> bool {
+    pub(crate) fn allows_object(&self) -> bool {
         self.object
     }
 
     /// Whether it allows only numbers, booleans and null, which cannot quote a tag.
-    pub fn is_scalar(&self) -> bool {
+    pub(crate) fn is_scalar(&self) -> bool {
         !(self.string || self.array || self.object)
     }
 
@@ -133,7 +133,7 @@ impl Types {
     }
 
     /// Whether the value is a string whatever it says, so that it can be streamed.
-    pub fn is_text(&self) -> bool {
+    pub(crate) fn is_text(&self) -> bool {
         self.string && !(self.null || self.other() || self.restricted)
     }
 
@@ -156,7 +156,7 @@ impl Types {
 
     /// Whether [`Self::read_unquoted`] may read a text that begins with `start` as anything but that string. The types allow a string.
     /// Once it is false, it is false for every longer start.
-    pub fn may_begin_other_reading(&self, start: &str) -> bool {
+    pub(crate) fn may_begin_other_reading(&self, start: &str) -> bool {
         let start = start.trim_start();
         let word = start.trim_end();
         let may_spell = |constants: &[&str]| constants.iter().any(|constant| constant.starts_with(start) || *constant == word);
@@ -178,12 +178,12 @@ impl Types {
     }
 
     /// Whether [`Self::read_unquoted`] takes quotes for a part of the string.
-    pub fn keeps_quotes(&self) -> bool {
+    pub(crate) fn keeps_quotes(&self) -> bool {
         self.string && !(self.other() || self.restricted || self.bounded)
     }
 
     /// Regular expressions for the strings that [`Self::read_unquoted`] may read as another value.
-    pub fn misread_strings(&self) -> Vec<String> {
+    pub(crate) fn misread_strings(&self) -> Vec<String> {
         let readings = [
             (!self.keeps_quotes(), r#""(?s:.*)""#),
             (self.null, "null|None"),

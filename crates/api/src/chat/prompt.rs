@@ -49,12 +49,13 @@ fn involves_tools(chat: &Chat) -> bool {
 
 /// The template's inputs, without tools.
 fn options(chat: &Chat) -> ChatOptions<'_> {
-    let mut options = ChatOptions::default();
-    options.documents = chat.documents.as_ref();
-    options.add_generation_prompt = chat.add_generation_prompt;
-    options.continue_final_message = chat.continue_final_message;
-    options.kwargs = Some(&chat.template_kwargs);
-    options
+    ChatOptions {
+        documents: chat.documents.as_ref(),
+        add_generation_prompt: chat.add_generation_prompt,
+        continue_final_message: chat.continue_final_message,
+        kwargs: Some(&chat.template_kwargs),
+        ..ChatOptions::default()
+    }
 }
 
 /// A copy of the chat in which no text makes a control token, or `None` if that holds for the chat itself.

@@ -17,7 +17,7 @@ impl Rereads {
         self.0 += steps;
     }
 
-    pub fn is_spent(self) -> bool {
+    pub(crate) fn is_spent(self) -> bool {
         self.0 > REREAD_STEPS_MAX
     }
 }
@@ -65,7 +65,7 @@ impl<'a> Cursor<'a> {
 
     /// Takes an XML-like tag or a part of one, and says whether it does. Whitespace may stand around its punctuation, and its quotes
     /// may be single or missing.
-    pub fn accept_tag(&mut self, tag: &str) -> Result<bool, Miss> {
+    pub(crate) fn accept_tag(&mut self, tag: &str) -> Result<bool, Miss> {
         let is_punctuation = |c: char| matches!(c, '<' | '/' | '=' | '>' | '"' | ' ');
         let read = |cursor: &mut Self| {
             for part in tag.split_inclusive(is_punctuation) {
@@ -81,17 +81,17 @@ impl<'a> Cursor<'a> {
     }
 
     /// Takes the [tags](Self::accept_tag) in order.
-    pub fn expect_tags(&mut self, tags: &[&str]) -> Result<(), Miss> {
+    pub(crate) fn expect_tags(&mut self, tags: &[&str]) -> Result<(), Miss> {
         tags.iter().try_for_each(|tag| self.accept_tag(tag)?.then_some(()).ok_or(Miss::No))
     }
 
     /// Whether any of the [tags](Self::accept_tag) comes next.
-    pub fn sees_tag(self, tags: &[&str]) -> Result<bool, Miss> {
+    pub(crate) fn sees_tag(self, tags: &[&str]) -> Result<bool, Miss> {
         tags.iter().try_fold(false, |found, tag| Ok(found || { self }.accept_tag(tag)?))
     }
 
     /// Whether the piece comes next.
-    pub fn sees(mut self, piece: &str) -> Result<bool, Miss> {
+    pub(crate) fn sees(mut self, piece: &str) -> Result<bool, Miss> {
         self.accept(&[piece])
     }
 
@@ -104,19 +104,19 @@ impl<'a> Cursor<'a> {
     }
 
     /// Takes `piece` if the text [starts with](Self::starts_with) it, and says whether it does.
-    pub fn accept_here(&mut self, piece: &str) -> Result<bool, Miss> {
+    pub(crate) fn accept_here(&mut self, piece: &str) -> Result<bool, Miss> {
         let found = self.starts_with(piece)?;
         self.take(if found { piece.len() } else { 0 });
         Ok(found)
     }
 
     /// Whether nothing follows.
-    pub fn is_at_end(self) -> Result<bool, Miss> {
+    pub(crate) fn is_at_end(self) -> Result<bool, Miss> {
         if self.rest.is_empty() && !self.last { Err(Miss::More) } else { Ok(self.rest.is_empty()) }
     }
 
     /// Whether only whitespace follows.
-    pub fn is_blank(mut self) -> Result<bool, Miss> {
+    pub(crate) fn is_blank(mut self) -> Result<bool, Miss> {
         self.skip_space();
         self.is_at_end()
     }
@@ -161,7 +161,7 @@ impl<'a> Cursor<'a> {
         &earlier.rest[..self.taken - earlier.taken]
     }
 
-    pub fn skip_space(&mut self) {
+    pub(crate) fn skip_space(&mut self) {
         self.take(self.rest.len() - self.rest.trim_start().len());
     }
 

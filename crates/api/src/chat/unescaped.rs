@@ -118,7 +118,7 @@ impl Keys {
     }
 
     /// Whether an argument is missing that may have been mistaken for text.
-    pub fn may_have_lost_one(&self) -> bool {
+    pub(crate) fn may_have_lost_one(&self) -> bool {
         !self.absorbed.is_subset(&self.given)
     }
 }
@@ -209,7 +209,7 @@ enum Trust {
 
 impl Unescaped {
     /// Whether the end of the answer may stand for the missing end of the value.
-    pub fn may_end_unclosed(&self) -> bool {
+    pub(crate) fn may_end_unclosed(&self) -> bool {
         !self.is_ambiguous && self.open_calls == 0
     }
 

@@ -5,7 +5,7 @@
 //! Only if it is not there, as with a template that numbers its messages, is the whole chat rendered again.
 
 use millrace_checkpoint::message_text;
-use millrace_core::message::{Breakpoint, BreakpointKind};
+use millrace_types::message::{Breakpoint, BreakpointKind};
 use serde_json::{Value, json};
 
 use super::rendered::{Cut, Rendered, shared_bytes};

@@ -2,8 +2,8 @@
 //!
 //! Every prompt is cached anyway. Hints only say how long a prefix should outlive others.
 
-use millrace_core::message::{Options, Retain};
-use millrace_core::sampling::mix;
+use millrace_types::message::{Options, Retain};
+use millrace_types::sampling::mix;
 use serde_json::{Value, json};
 
 use super::rendered::Rendered;

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use millrace_checkpoint::{GrammarError, Grammars};
-use millrace_memory::SHORTAGE_PREFIX;
+use millrace_host::SHORTAGE_PREFIX;
 
 use super::prompt::codec;
 use super::{Context, Generation};
@@ -67,7 +67,6 @@ impl GrammarCheck {
     ///
     /// # Errors
     /// Names the field or the strict tool, and why its grammar cannot be enforced.
-    #[doc(hidden)]
     pub fn run_with_fallback(self) -> Result<Option<String>, ApiError> {
         let compile = |lark: &str| self.grammars.compile(lark).map(drop);
         let Err(error) = compile(&self.lark) else { return Ok(None) };

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use millrace_checkpoint::Checkpoint;
 use millrace_checkpoint::vision::{ImageLayout, Processor, Vision, split_at_image};
-use millrace_core::ids::TokenId;
-use millrace_core::message::{PromptImage, PromptImages};
+use millrace_types::ids::TokenId;
+use millrace_types::message::{PromptImage, PromptImages};
 use serde_json::json;
 
 use super::prompt::COUNTED_TOKENS_MAX;
@@ -150,10 +150,13 @@ impl<'a> Images<'a> {
 
     fn image(&self, index: usize) -> PromptImage {
         let (Description { file, file_bytes, .. }, ImageLayout { geometry, .. }) = &self.list[&index];
-        let mut image = PromptImage::default();
-        image.digest = self.vision.digest(file, geometry, self.salt.as_bytes());
-        (image.file, image.file_bytes, image.geometry) = (*file, *file_bytes, geometry.clone());
-        image
+        PromptImage {
+            digest: self.vision.digest(file, geometry, self.salt.as_bytes()),
+            file: *file,
+            file_bytes: *file_bytes,
+            geometry: geometry.clone(),
+            ..PromptImage::default()
+        }
     }
 }
 

@@ -1,6 +1,6 @@
 //! Hashes of a chat's parts, by which a later request is found to have changed one of them.
 
-use millrace_control::history::Outline;
+use millrace_control::types::Outline;
 use serde_json::Value;
 use xxhash_rust::xxh3::xxh3_64_with_seed as hash;
 
@@ -10,15 +10,16 @@ use crate::chat::Chat;
 pub(super) fn of(chat: &Chat) -> Outline {
     let messages = chat.messages.as_array().map_or(&[][..], Vec::as_slice);
     let systems = messages.iter().take_while(|message| matches!(message["role"].as_str(), Some("system" | "developer"))).count();
-    let mut outline = Outline::default();
-    outline.system = messages[..systems].iter().fold(0, |all, message| hash(&of_message(message).to_le_bytes(), all));
-    outline.messages = messages[systems..].iter().map(of_message).collect();
     let tools = crate::chat::shown_tools(&chat.tools);
-    outline.tools = tools.iter().fold(0, whole);
-    outline.tool_set = tools.iter().map(name_hash).fold(0, u64::wrapping_add);
     let variables = chat.template_kwargs.iter().map(|(name, value)| whole(hash(name.as_bytes(), 0), value));
-    outline.settings = variables.chain(chat.documents.iter().map(|documents| whole(1, documents))).fold(0, u64::wrapping_add);
-    outline
+
+    Outline {
+        system: messages[..systems].iter().fold(0, |all, message| hash(&of_message(message).to_le_bytes(), all)),
+        messages: messages[systems..].iter().map(of_message).collect(),
+        tools: tools.iter().fold(0, whole),
+        tool_set: tools.iter().map(name_hash).fold(0, u64::wrapping_add),
+        settings: variables.chain(chat.documents.iter().map(|documents| whole(1, documents))).fold(0, u64::wrapping_add),
+    }
 }
 
 /// A tool's name and description. To hash its schema a second time would cost every turn more than it tells.

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use millrace_checkpoint::{Checkpoint, Special, TextCodec, TokenCache};
-use millrace_control::history::Outline;
-use millrace_core::identity::TenantKey;
-use millrace_core::ids::TokenId;
-use millrace_core::message::{Breakpoint, PromptImages, Retain};
+use millrace_control::types::Outline;
+use millrace_types::identity::TenantKey;
+use millrace_types::ids::TokenId;
+use millrace_types::message::{Breakpoint, PromptImages, Retain};
 use serde_json::Value;
 
 use super::images::Images;
@@ -248,7 +248,7 @@ pub(crate) fn items(prompt: &Value) -> Result<&[Value], ApiError> {
         Value::Array(items) if items.iter().any(|item| item.is_string() || item.is_array()) => items,
         one => std::slice::from_ref(one),
     };
-    millrace_memory::check((items.len() * CHOICE_BYTES) as u64)?;
+    millrace_host::check((items.len() * CHOICE_BYTES) as u64)?;
     Ok(items)
 }
 

@@ -1,7 +1,7 @@
 //! A chat's prompt as text and as tokens: where the prompts of other chats leave it, and how many tokens come before such a place.
 
 use millrace_checkpoint::{ControlTokens, TextCodec};
-use millrace_core::ids::TokenId;
+use millrace_types::ids::TokenId;
 
 use super::images::Images;
 use super::prompt::Encoding;

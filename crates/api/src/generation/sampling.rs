@@ -2,9 +2,9 @@
 
 use millrace_checkpoint::{Checkpoint, Special};
 use millrace_control::types::{CACHE_SALT_BYTES_MAX, Extras, PRIORITY_MAX};
-use millrace_core::ids::TokenId;
-use millrace_core::message::LogitsOptions;
-use millrace_core::sampling::Sampling;
+use millrace_types::ids::TokenId;
+use millrace_types::message::LogitsOptions;
+use millrace_types::sampling::Sampling;
 use serde_json::Value;
 
 use super::prompt::{Prompts, codec, token_ids};
@@ -61,12 +61,14 @@ impl Generation {
             (sampling.ignore_eos, sampling.eos) = (false, Vec::new());
         }
         sampling.eos.extend(stop_tokens.iter().map(|(token, _)| token));
-        let mut extras = Extras::default();
-        extras.priority = fields.integer_in("priority", (-PRIORITY_MAX).into()..=PRIORITY_MAX.into())?.unwrap_or(0) as i32;
+        let mut extras = Extras {
+            priority: fields.integer_in("priority", (-PRIORITY_MAX).into()..=PRIORITY_MAX.into())?.unwrap_or(0) as i32,
+            outline: prompts.outline,
+            is_flex: is_flex(fields),
+            ..Extras::default()
+        };
         (extras.options.retain, extras.options.images) = (prompts.retain, prompts.images);
         extras.options.breakpoints = prompts.breakpoints;
-        extras.outline = prompts.outline;
-        extras.is_flex = is_flex(fields);
         caching::read(fields, longest, &mut extras.options)?;
         let logits = &mut extras.options.logits;
         penalties(context, fields, logits)?;
@@ -121,13 +123,11 @@ fn sampling(context: &Context, fields: Fields, max_new: u32) -> Result<Sampling,
 
 fn penalties(context: &Context, fields: Fields, logits: &mut LogitsOptions) -> Result<(), ApiError> {
     let defaults = context.defaults();
-    let default = |value: Option<f64>| value.filter(|_| context.takes_options);
-    logits.min_p = fields.number_in("min_p", 0.0..=1.0)?.or(default(defaults.min_p)).unwrap_or(0.0) as f32;
-    logits.presence_penalty =
-        fields.number_in("presence_penalty", -2.0..=2.0)?.or(default(defaults.presence_penalty)).unwrap_or(0.0) as f32;
+    logits.min_p = fields.number_in("min_p", 0.0..=1.0)?.or(defaults.min_p).unwrap_or(0.0) as f32;
+    logits.presence_penalty = fields.number_in("presence_penalty", -2.0..=2.0)?.or(defaults.presence_penalty).unwrap_or(0.0) as f32;
     logits.frequency_penalty =
-        fields.number_in("frequency_penalty", -2.0..=2.0)?.or(default(defaults.frequency_penalty)).unwrap_or(0.0) as f32;
-    let repetition = fields.number_in("repetition_penalty", 0.001..=1000.0)?.or(default(defaults.repetition_penalty));
+        fields.number_in("frequency_penalty", -2.0..=2.0)?.or(defaults.frequency_penalty).unwrap_or(0.0) as f32;
+    let repetition = fields.number_in("repetition_penalty", 0.001..=1000.0)?.or(defaults.repetition_penalty);
     logits.repetition_penalty = repetition.filter(|penalty| *penalty != 1.0).map(|penalty| penalty as f32);
     Ok(())
 }
@@ -194,7 +194,7 @@ fn samples(fields: Fields, prompts: usize, has_choices: bool) -> Result<usize, A
     if fields.integer("best_of")?.is_some_and(|best_of| best_of != 1 && best_of != n) {
         return Err(ApiError::unsupported("best_of"));
     }
-    millrace_memory::check(n as u64 * (prompts * CHOICE_BYTES) as u64)?;
+    millrace_host::check(n as u64 * (prompts * CHOICE_BYTES) as u64)?;
     Ok(n as usize)
 }
 

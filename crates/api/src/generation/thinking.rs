@@ -1,7 +1,7 @@
 //! Reads a request's thinking budget: vLLM's `thinking_token_budget`, or Anthropic's `thinking.budget_tokens`. The nodes enforce it.
 
 use millrace_checkpoint::Checkpoint;
-use millrace_core::message::ThinkingBudget;
+use millrace_types::message::ThinkingBudget;
 
 use super::prompt::codec;
 use crate::chat::Parser;

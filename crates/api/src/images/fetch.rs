@@ -4,8 +4,8 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use millrace_core::message::IMAGE_BYTES_MAX;
-use millrace_memory::Hold;
+use millrace_host::Hold;
+use millrace_types::message::IMAGE_BYTES_MAX;
 use reqwest::redirect::{Attempt, Policy};
 use reqwest::{Client, Url};
 
@@ -133,7 +133,7 @@ mod tests {
     use axum::Router;
     use axum::response::Redirect;
     use axum::routing::get;
-    use millrace_memory::{Budget, Limit};
+    use millrace_host::{Budget, Limit};
     use tokio::net::TcpListener;
 
     use super::*;

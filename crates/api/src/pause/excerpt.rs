@@ -4,7 +4,7 @@
 //! ever decides that nothing is prefilled, so a template that rewrites older turns alone loses that prefill, and no answer changes.
 
 use millrace_checkpoint::message_text;
-use millrace_core::ids::TokenId;
+use millrace_types::ids::TokenId;
 use serde_json::Value;
 
 use super::{Answer, Asked, PROBES, turns, with_question};

@@ -5,8 +5,8 @@ mod efforts;
 mod messages;
 mod scripts;
 
-use millrace_api::adapters::{Answer, Api, Head};
-use millrace_api::generation::{Accepted, Context};
+use millrace_api::adapters::{Accepted, Answer, Api, Head};
+use millrace_api::generation::Context;
 use millrace_api::request::Rules;
 use millrace_api::transcript::Transcript;
 use millrace_checkpoint::Checkpoint;
@@ -26,7 +26,7 @@ fn model() -> Checkpoint {
 
 fn accept(model: &Checkpoint, api: Api, body: &Value) -> Accepted {
     let rules = Rules { checkpoint: model, model: "m", answer_max: 0, tokens_max: 1 << 20 };
-    api.accept(&Context { takes_options: true, ..rules.into() }, body.as_object().unwrap()).unwrap()
+    api.accept(&Context::from(rules), body.as_object().unwrap()).unwrap()
 }
 
 /// The whole response to `body` when the model writes [`OUTPUT`], and the events of the same as a stream.

@@ -2,14 +2,14 @@
 
 use std::path::Path;
 
-use millrace_api::adapters::{Answer, Api, Head};
-use millrace_api::generation::{Accepted, Context};
+use millrace_api::adapters::{Accepted, Answer, Api, Head};
+use millrace_api::generation::Context;
 use millrace_api::images::{self, Description};
 use millrace_api::request::Rules;
 use millrace_api::transcript::Transcript;
 use millrace_checkpoint::{Checkpoint, TokenCache};
-use millrace_core::identity::TenantKey;
-use millrace_core::message::BreakpointKind::{self, Opening, PreviousTurn, Question, System};
+use millrace_types::identity::TenantKey;
+use millrace_types::message::BreakpointKind::{self, Opening, PreviousTurn, Question, System};
 use serde_json::{Value, json};
 
 use crate::{model_of, model_with};
@@ -41,7 +41,7 @@ fn model(template: &str) -> Checkpoint {
 }
 
 fn context(model: &Checkpoint) -> Context<'_> {
-    Context { takes_options: true, ..Rules { checkpoint: model, model: "m", answer_max: 0, tokens_max: 1 << 20 }.into() }
+    Context::from(Rules { checkpoint: model, model: "m", answer_max: 0, tokens_max: 1 << 20 })
 }
 
 fn accept(context: &Context, api: Api, body: &Value) -> Result<Accepted, String> {

@@ -47,7 +47,7 @@ fn unmarked_with(template: &str, added: &[&str], normalizer: Value) -> Checkpoin
 }
 
 fn context(model: &Checkpoint) -> Context<'_> {
-    Context { takes_options: true, ..Rules { checkpoint: model, model: "m", answer_max: 0, tokens_max: 1 << 20 }.into() }
+    Context::from(Rules { checkpoint: model, model: "m", answer_max: 0, tokens_max: 1 << 20 })
 }
 
 fn tokens(model: &Checkpoint, api: Api, body: &Value) -> Vec<u32> {

@@ -24,7 +24,7 @@ fn apply(model: &mut Checkpoint, line: &str) -> Result<Option<&'static str>, Str
 fn chat(model: &Checkpoint, mut body: Value) -> Generation {
     body["messages"] = json!([{"role": "user", "content": "Hi"}]);
     let rules = Rules { checkpoint: model, model: "m", answer_max: 0, tokens_max: 1 << 20 };
-    Api::Chat.accept(&Context { takes_options: true, ..rules.into() }, body.as_object().unwrap()).unwrap().0
+    Api::Chat.accept(&Context::from(rules), body.as_object().unwrap()).unwrap().0
 }
 
 #[test]

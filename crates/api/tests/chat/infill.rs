@@ -33,7 +33,7 @@ fn with_flag(mut model: Checkpoint, flag: &str) -> Checkpoint {
 
 fn accept(model: &Checkpoint, api: Api, body: &Value) -> Result<Generation, ApiError> {
     let rules = Rules { checkpoint: model, model: "m", answer_max: 0, tokens_max: 1 << 20 };
-    Ok(api.accept(&Context { takes_options: true, ..rules.into() }, body.as_object().unwrap())?.0)
+    Ok(api.accept(&Context::from(rules), body.as_object().unwrap())?.0)
 }
 
 fn tokens(model: &Checkpoint, body: &Value) -> Vec<u32> {

@@ -20,7 +20,7 @@ fn accept(model: &Checkpoint, more: &Value) -> Result<Generation, String> {
     let rules = Rules { checkpoint: model, model: "m", answer_max: 0, tokens_max: 1 << 20 };
     let mut body = more.as_object().unwrap().clone();
     body.entry("messages").or_insert(json!([{"role": "user", "content": "Hi"}]));
-    let accepted = Api::Chat.accept(&Context { takes_options: true, ..rules.into() }, &body);
+    let accepted = Api::Chat.accept(&Context::from(rules), &body);
     accepted.map(|(generation, _)| generation).map_err(|error| error.message)
 }
 
@@ -66,7 +66,7 @@ fn padded(mut value: Value, bytes: usize) -> Value {
 /// Distinct words of seven letters.
 fn words(count: usize) -> impl Iterator<Item = String> {
     let letter = |hash: u64, place: u64| char::from(b'a' + (hash >> (8 * place)) as u8 % 26);
-    (1..=count as u64).map(millrace_core::sampling::mix).map(move |hash| (0..7).map(|place| letter(hash, place)).collect())
+    (1..=count as u64).map(millrace_types::sampling::mix).map(move |hash| (0..7).map(|place| letter(hash, place)).collect())
 }
 
 #[test]

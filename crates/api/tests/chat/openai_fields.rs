@@ -1,9 +1,9 @@
 //! OpenAI's fields that change the prompt, and what a response says of them.
 
 use bytes::Bytes;
-use millrace_api::adapters::{Answer, Api, Head, stored};
+use millrace_api::adapters::{Accepted, Answer, Api, Head, stored};
 use millrace_api::error::ApiError;
-use millrace_api::generation::{Accepted, Context, Generation};
+use millrace_api::generation::{Context, Generation};
 use millrace_api::images::{self, Description};
 use millrace_api::request::Rules;
 use millrace_api::transcript::Transcript;
@@ -59,7 +59,7 @@ fn accept(model: &Checkpoint, api: Api, body: &Value) -> Result<Accepted, ApiErr
     }
     images::describe(&mut body, &described);
     let rules = Rules { checkpoint: model, model: "m", answer_max: 0, tokens_max: 1 << 20 };
-    api.accept(&Context { takes_options: true, ..rules.into() }, &body)
+    api.accept(&Context::from(rules), &body)
 }
 
 fn generation(model: &Checkpoint, api: Api, body: &Value) -> Generation {

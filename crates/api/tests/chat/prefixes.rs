@@ -1,8 +1,8 @@
 //! A conversation that only grows keeps its prompt's start, whatever else its client changes.
 
-use millrace_api::adapters::{self, Api};
+use millrace_api::adapters::{self, Accepted, Api};
 use millrace_api::error::ApiError;
-use millrace_api::generation::{Accepted, Context};
+use millrace_api::generation::Context;
 use millrace_api::request::Rules;
 use millrace_checkpoint::Checkpoint;
 use serde_json::{Value, json};
@@ -28,7 +28,7 @@ fn model(template: &str) -> Checkpoint {
 }
 
 fn context(model: &Checkpoint) -> Context<'_> {
-    Context { takes_options: true, ..Rules { checkpoint: model, model: "m", answer_max: 0, tokens_max: 1 << 20 }.into() }
+    Context::from(Rules { checkpoint: model, model: "m", answer_max: 0, tokens_max: 1 << 20 })
 }
 
 fn accept(model: &Checkpoint, api: Api, body: &Value) -> Result<Accepted, ApiError> {

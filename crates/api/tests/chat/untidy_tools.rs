@@ -34,7 +34,7 @@ fn accept(signs: &str, mut body: Value) -> Result<Option<String>, ApiError> {
     let model = model_with(&template, &[]);
     let rules = Rules { checkpoint: &model, model: "m", answer_max: 0, tokens_max: 1 << 20 };
     body["messages"] = json!([{"role": "user", "content": "Hi"}]);
-    let (generation, _) = Api::Chat.accept(&Context { takes_options: true, ..rules.into() }, body.as_object().unwrap())?;
+    let (generation, _) = Api::Chat.accept(&Context::from(rules), body.as_object().unwrap())?;
 
     let grammar = generation.extras.options.logits.grammar;
     grammar.iter().for_each(|lark| drop(model.grammars().unwrap().compile(lark).unwrap()));

@@ -4,99 +4,72 @@
 //! look up four or eight integers at a time in a lattice, which no formula gives: those tables come from `ferrox-quant`.
 
 use ferrox_quant::iq_tables::{IQ1S_GRID, IQ2S_GRID, IQ2XS_GRID, IQ2XXS_GRID, IQ3S_GRID, IQ3XXS_GRID};
+use millrace_ggml::{GgmlType, K_BLOCK};
 
 use super::half_at;
 
-/// Weights of a block.
-pub(super) const WEIGHTS: usize = 256;
 /// Bytes of a block in LUT4.
 pub(super) const LUT4_BYTES: usize = 168;
 /// Weights that share a scale.
 const GROUP: usize = 16;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[allow(non_camel_case_types, reason = "the names that GGUF has for them")]
-pub(crate) enum LowBit {
-    IQ1_S,
-    IQ1_M,
-    IQ2_XXS,
-    IQ2_XS,
-    IQ2_S,
-    Q2_K,
-    IQ3_XXS,
-    IQ3_S,
-    Q3_K,
-}
-
 /// A decoded block. A weight is `factor * scale * value + min_factor * min`, and both products are exact in f32.
 pub(super) struct Block {
     factor: f32,
     min_factor: f32,
-    scales: [i8; WEIGHTS / GROUP],
-    mins: [i8; WEIGHTS / GROUP],
+    scales: [i8; K_BLOCK / GROUP],
+    mins: [i8; K_BLOCK / GROUP],
     /// In runs of eight.
-    values: [[i8; 8]; WEIGHTS / 8],
+    values: [[i8; 8]; K_BLOCK / 8],
 }
 
-impl LowBit {
-    pub(super) fn block_bytes(self) -> usize {
-        match self {
-            Self::IQ1_S => 50,
-            Self::IQ1_M => 56,
-            Self::IQ2_XXS => 66,
-            Self::IQ2_XS => 74,
-            Self::IQ2_S => 82,
-            Self::Q2_K => 84,
-            Self::IQ3_XXS => 98,
-            Self::IQ3_S | Self::Q3_K => 110,
+/// Every value that a [`Block`] of `dtype` can have, padded with zeros.
+pub(super) fn table(dtype: GgmlType) -> [i8; 16] {
+    let sizes: &[i8] = match dtype {
+        GgmlType::Q2_K | GgmlType::Q3_K => &[1, 2, 3, 4],
+        GgmlType::IQ1_S | GgmlType::IQ1_M => &[1, 7, 9],
+        GgmlType::IQ2_XXS | GgmlType::IQ2_XS | GgmlType::IQ2_S => &[8, 25, 43],
+        GgmlType::IQ3_XXS => &[4, 12, 20, 28, 36, 44, 52, 62],
+        GgmlType::IQ3_S => &[1, 3, 5, 7, 9, 11, 13, 15],
+        _ => unreachable!("{dtype:?} is no type of 1 to 3 bits"),
+    };
+    std::array::from_fn(|code| sizes.get(code / 2).map_or(0, |size| if code % 2 == 0 { *size } else { -size }))
+}
+
+/// Whole blocks as LUT4 with [`table`].
+pub(super) fn repack(dtype: GgmlType, bytes: &[u8]) -> Vec<u8> {
+    let mut code_of = [0; 256];
+    for (code, value) in (0u8..).zip(table(dtype)) {
+        code_of[usize::from(value as u8)] = code;
+    }
+    let code = |value: i8| code_of[usize::from(value as u8)];
+
+    let (_, block_bytes) = dtype.block();
+    let mut out = Vec::with_capacity(bytes.len() / block_bytes * LUT4_BYTES);
+    for block in bytes.chunks_exact(block_bytes).map(|block| decode(dtype, block)) {
+        out.extend(block.factor.to_le_bytes());
+        out.extend(block.min_factor.to_le_bytes());
+        out.extend(block.scales.map(i8::cast_unsigned));
+        out.extend(block.mins.map(i8::cast_unsigned));
+        for run in block.values.as_flattened().as_chunks::<32>().0 {
+            out.extend(std::array::from_fn::<u8, 16, _>(|index| code(run[index]) | code(run[index + 16]) << 4));
         }
     }
+    out
+}
 
-    /// Every value that a [`Block`] of this type can have, padded with zeros.
-    pub(super) fn table(self) -> [i8; 16] {
-        let sizes: &[i8] = match self {
-            Self::Q2_K | Self::Q3_K => &[1, 2, 3, 4],
-            Self::IQ1_S | Self::IQ1_M => &[1, 7, 9],
-            Self::IQ2_XXS | Self::IQ2_XS | Self::IQ2_S => &[8, 25, 43],
-            Self::IQ3_XXS => &[4, 12, 20, 28, 36, 44, 52, 62],
-            Self::IQ3_S => &[1, 3, 5, 7, 9, 11, 13, 15],
-        };
-        std::array::from_fn(|code| sizes.get(code / 2).map_or(0, |size| if code % 2 == 0 { *size } else { -size }))
-    }
-
-    /// Whole blocks as LUT4 with [`Self::table`].
-    pub(super) fn repack(self, bytes: &[u8]) -> Vec<u8> {
-        let mut code_of = [0; 256];
-        for (code, value) in (0u8..).zip(self.table()) {
-            code_of[usize::from(value as u8)] = code;
-        }
-        let code = |value: i8| code_of[usize::from(value as u8)];
-
-        let mut out = Vec::with_capacity(bytes.len() / self.block_bytes() * LUT4_BYTES);
-        for block in bytes.chunks_exact(self.block_bytes()).map(|block| self.decode(block)) {
-            out.extend(block.factor.to_le_bytes());
-            out.extend(block.min_factor.to_le_bytes());
-            out.extend(block.scales.map(i8::cast_unsigned));
-            out.extend(block.mins.map(i8::cast_unsigned));
-            for run in block.values.as_flattened().as_chunks::<32>().0 {
-                out.extend(std::array::from_fn::<u8, 16, _>(|index| code(run[index]) | code(run[index + 16]) << 4));
-            }
-        }
-        out
-    }
-
-    pub(super) fn decode(self, bytes: &[u8]) -> Block {
-        match self {
-            Self::Q2_K => q2_k(bytes),
-            Self::Q3_K => q3_k(bytes),
-            Self::IQ1_S => iq1_s(bytes),
-            Self::IQ1_M => iq1_m(bytes),
-            Self::IQ2_XXS => iq2_xxs(bytes),
-            Self::IQ2_XS => iq2_xs(bytes),
-            Self::IQ2_S => iq2_s(bytes),
-            Self::IQ3_XXS => iq3_xxs(bytes),
-            Self::IQ3_S => iq3_s(bytes),
-        }
+pub(super) fn decode(dtype: GgmlType, bytes: &[u8]) -> Block {
+    match dtype {
+        GgmlType::Q2_K => q2_k(bytes),
+        GgmlType::Q3_K => q3_k(bytes),
+        GgmlType::IQ1_S => iq1_s(bytes),
+        GgmlType::IQ1_M => iq1_m(bytes),
+        GgmlType::IQ2_XXS => iq2_xxs(bytes),
+        GgmlType::IQ2_XS => iq2_xs(bytes),
+        GgmlType::IQ2_S => iq2_s(bytes),
+        GgmlType::IQ3_XXS => iq3_xxs(bytes),
+        GgmlType::IQ3_S => iq3_s(bytes),
+        _ => unreachable!("{dtype:?} is no type of 1 to 3 bits"),
     }
 }
 
@@ -104,17 +77,17 @@ impl Block {
     /// A block without minima. `scale` gives that of a group, and `run` the values of a run of eight.
     fn new(factor: f32, scale: impl Fn(usize) -> i8, run: impl Fn(usize) -> [i8; 8]) -> Self {
         let scales = std::array::from_fn(scale);
-        Self { factor, min_factor: 0.0, scales, mins: [0; WEIGHTS / GROUP], values: std::array::from_fn(run) }
+        Self { factor, min_factor: 0.0, scales, mins: [0; K_BLOCK / GROUP], values: std::array::from_fn(run) }
     }
 
-    /// Writes its weights as little-endian f32.
-    pub(super) fn dequantize(&self, out: &mut [[u8; 4]]) {
+    /// Writes its weights.
+    pub(super) fn dequantize(&self, out: &mut [f32]) {
         let groups = self.values.as_flattened().chunks_exact(GROUP).zip(out.chunks_exact_mut(GROUP));
         for (group, (values, out)) in groups.enumerate() {
             let scale = self.factor * f32::from(self.scales[group]);
             let min = self.min_factor * f32::from(self.mins[group]);
             for (value, out) in values.iter().zip(out) {
-                *out = (scale * f32::from(*value) + min).to_le_bytes();
+                *out = scale * f32::from(*value) + min;
             }
         }
     }

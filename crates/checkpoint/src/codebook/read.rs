@@ -1,10 +1,11 @@
-//! Hands an engine the weights of a [`Codebook`] type, or a rank's slice of them, and says what they take in memory.
+//! Hands an engine the weights of a type with a codebook, or a rank's slice of them, and says what they take in memory.
 
 use std::collections::BTreeSet;
 
 use bytesize::ByteSize;
+use millrace_ggml::GgmlType;
 
-use super::{Codebook, CodebookMatrix, mxfp4_matrix};
+use super::{CodebookMatrix, kept_row_bytes, mxfp4_matrix};
 use crate::spec::{Axis, Cut, Weight};
 use crate::weights::{Slot, Weights};
 use crate::{Checkpoint, CheckpointError, QuantizedMatrix};
@@ -15,9 +16,8 @@ const MXFP4_COLUMNS_MAX: usize = super::RUN << 16;
 impl Checkpoint {
     /// The blocks of a matrix that a GGUF file stores as IQ4 or in 1 to 3 bits, or of the slice that [`Weight::cut`] names. `None` for
     /// any other weight, and for a slice through blocks: [`Self::weight`] gives that dequantised.
-    #[doc(hidden)]
     pub fn codebook_weight(&self, weight: &Weight) -> Option<CodebookMatrix> {
-        let (slot, codebook) = self.weights.kept_codebook(weight).filter(|(_, codebook)| *codebook != Codebook::MXFP4)?;
+        let (slot, codebook) = self.weights.kept_codebook(weight).filter(|(_, codebook)| *codebook != GgmlType::MXFP4)?;
         let bytes = match &weight.cut {
             None => self.weights.ordered_bytes(slot).to_vec(),
             Some(Cut { axis: Axis::Rows, ranges }) => {
@@ -31,19 +31,18 @@ impl Checkpoint {
                 rows.flat_map(|row| ranges.iter().map(move |own| &row[at(own.start)..at(own.end)])).collect::<Vec<_>>().concat()
             }
         };
-        codebook.matrix([weight.shape[0], weight.shape[1]], bytes)
+        Some(CodebookMatrix::new(codebook, [weight.shape[0], weight.shape[1]], bytes))
     }
 
     /// A line for the log, if the file has types that take more memory than they do there.
-    #[doc(hidden)]
     pub fn repacking_note(&self) -> Option<String> {
         let (mut kinds, mut stored_bytes, mut kept_bytes) = (BTreeSet::new(), 0, 0);
         let spec = self.spec();
         for weight in spec.weights() {
-            if let Some((slot, codebook @ Codebook::LowBit(kind))) = self.weights.kept_codebook(weight) {
-                kinds.insert(format!("{kind:?}"));
+            if let Some((slot, codebook)) = self.weights.kept_codebook(weight).filter(|(_, codebook)| codebook.is_low_bit()) {
+                kinds.insert(format!("{codebook:?}"));
                 stored_bytes += slot.range.len() as u64;
-                kept_bytes += (weight.shape[0] * codebook.kept_row_bytes(weight.shape[1])) as u64;
+                kept_bytes += (weight.shape[0] * kept_row_bytes(codebook, weight.shape[1])) as u64;
             }
         }
         if kinds.is_empty() {
@@ -63,12 +62,12 @@ impl Weights {
     /// The memory of a weight, or of its slice, that stays in a codebook type.
     pub(crate) fn codebook_bytes(&self, weight: &Weight) -> Option<usize> {
         let (_, codebook) = self.kept_codebook(weight)?;
-        Some(weight.shape[0] * codebook.kept_row_bytes(weight.shape[1]))
+        Some(weight.shape[0] * kept_row_bytes(codebook, weight.shape[1]))
     }
 
     /// The matrix at `slot`, if that is MXFP4.
     pub(crate) fn mxfp4_at(&self, slot: &Slot) -> Option<Result<QuantizedMatrix, CheckpointError>> {
-        let (Some(Codebook::MXFP4), &[rows, columns @ ..=MXFP4_COLUMNS_MAX]) = (slot.codebook, &slot.shape[..]) else {
+        let (Some(GgmlType::MXFP4), &[rows, columns @ ..=MXFP4_COLUMNS_MAX]) = (slot.codebook(), &slot.shape[..]) else {
             return None;
         };
         let matrix = mxfp4_matrix([rows, columns], &self.ordered_bytes(slot));
@@ -79,10 +78,10 @@ impl Weights {
     }
 
     /// The place and the type of a matrix that an engine can keep quantised. A slice of MXFP4 may go through blocks.
-    fn kept_codebook(&self, weight: &Weight) -> Option<(&Slot, Codebook)> {
+    fn kept_codebook(&self, weight: &Weight) -> Option<(&Slot, GgmlType)> {
         let slot = self.slot(&weight.name).filter(|slot| slot.shape.len() == 2)?;
-        let codebook = slot.codebook?;
+        let codebook = slot.codebook()?;
         let splits_blocks = weight.cut.as_ref().is_some_and(|cut| cut.splits_blocks(codebook.block().0));
-        (codebook == Codebook::MXFP4 || !splits_blocks).then_some((slot, codebook))
+        (codebook == GgmlType::MXFP4 || !splits_blocks).then_some((slot, codebook))
     }
 }

@@ -9,7 +9,7 @@ use crate::json_file::JsonFile;
 use crate::mapping::MappedFile;
 use crate::spec::{Eagle3, HeadSpec};
 use crate::weights::Weights;
-use crate::{Checkpoint, CheckpointError, Extras, HfOverrides, ModelConfig, directory, directory_config, lora, misplaced};
+use crate::{Checkpoint, CheckpointError, HfOverrides, ModelConfig, directory, directory_config, lora, misplaced};
 
 /// The weights of the heads that EAGLE's authors publish.
 pub(crate) const PICKLED_WEIGHTS: &str = "pytorch_model.bin";
@@ -29,13 +29,13 @@ impl DraftHead {
         if !stored.has("model.layers.0.hidden_norm.weight") {
             return Err(not_a_head("it is no EAGLE-3 head, whose layer has a hidden_norm"));
         }
-        let (mut config, extras) = layer_config(directory, &json)?;
+        let mut config = layer_config(directory, &json)?;
         (config.max_positions, config.tie_word_embeddings) = (model.config.max_positions, !stored.has("lm_head.weight"));
         let has_embedding = stored.has("model.embed_tokens.weight");
         let weights = stored.into_weights(&config)?;
         let eagle = json.object("eagle_config")?.unwrap_or_else(|| json.clone());
         let own = Eagle3 {
-            taps: eagle.flag("use_aux_hidden_state", true)?.then(|| taps(&json, &eagle, model.config.layers)).transpose()?,
+            taps: eagle.flag("use_aux_hidden_state", true)?.then(|| taps(&json, &eagle, model.config.layers.len())).transpose()?,
             has_embedding,
             norm_before_fc: eagle.flag("norm_before_fc", json.is_true("norm_before_fc")?)?,
             fc_norm: json.is_true("fc_norm")?,
@@ -44,8 +44,9 @@ impl DraftHead {
             token_ids: token_ids(&json, &weights, &config)?,
         };
         check_fit(&json, (&config, &own), model)?;
-        let spec = HeadSpec::eagle3(&config, &extras, own, (&model.config, model.extras()));
-        Self::new(directory, (config, extras), weights, spec, false)
+        let spec = HeadSpec::eagle3(&config, own, &model.config);
+        let digest = config.digest();
+        Self::new(directory, config, weights, spec, Some(digest))
     }
 }
 
@@ -67,7 +68,7 @@ fn renamed(name: &str) -> String {
 }
 
 /// The head's layer as a model. Its `architectures` name classes of the library that trained it.
-fn layer_config(directory: &Path, json: &JsonFile) -> Result<(ModelConfig, Extras)> {
+fn layer_config(directory: &Path, json: &JsonFile) -> Result<ModelConfig> {
     let layer = json.object(LAYER_CONFIG)?.unwrap_or_else(|| json.clone());
     layer.only("model_type", &["llama", "qwen3"])?;
     let fields = layer.fields().filter(|field| *field != "architectures");
@@ -75,9 +76,9 @@ fn layer_config(directory: &Path, json: &JsonFile) -> Result<(ModelConfig, Extra
         fields.filter_map(|field| Some((field.to_owned(), layer.get(field)?.clone()))).collect();
     fields.entry("model_type").or_insert("llama".into());
     let overrides = HfOverrides::default().of_pending(Value::Object(fields));
-    let (config, extras, _) = directory_config::read(directory, crate::model_name(directory), &overrides)?;
-    match (config.layers, config.attention.windows[0]) {
-        (1, None) => Ok((config, extras)),
+    let (config, _) = directory_config::read(directory, crate::model_name(directory), &overrides)?;
+    match (config.layers.len(), config.layers[0].window) {
+        (1, None) => Ok(config),
         (1, Some(window)) => Err(CheckpointError::unsupported(&json.path, "sliding_window", window)),
         (layers, _) => Err(CheckpointError::unsupported(&json.path, "num_hidden_layers", layers)),
     }
@@ -123,10 +124,10 @@ fn check_fit(json: &JsonFile, (config, own): (&ModelConfig, &Eagle3), model: &Ch
     if let Some((field, own, other)) = sizes.into_iter().find(|(_, own, other)| own != other) {
         return json.wrong(field, &format!("is {own}, but the served model has {other}; the head was trained for another model"));
     }
-    if let Some(streams) = model.extras().gated_streams {
+    if let Some(streams) = served.gated_streams {
         return Err(CheckpointError::unsupported(&json.path, "the served model's hc_count", streams.count));
     }
-    match (&model.extras().long_rope, &model.extras().streams) {
+    match (&served.long_rope, &served.streams) {
         (None, None) => Ok(()),
         (Some(_), _) => Err(CheckpointError::unsupported(&json.path, "the served model's RoPE", "longrope")),
         (_, Some(streams)) => Err(CheckpointError::unsupported(&json.path, "the served model's hc_mult", streams.count)),

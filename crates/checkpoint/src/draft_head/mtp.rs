@@ -5,11 +5,10 @@
 use std::path::Path;
 
 use super::{DraftHead, Result, Stored};
-use crate::extras::{LayerParts, MixerPart, MlpPart};
 use crate::names::Renames;
 use crate::spec::HeadSpec;
 use crate::weights::Weights;
-use crate::{Checkpoint, CheckpointError, Extras, HfOverrides, ModelConfig};
+use crate::{Checkpoint, CheckpointError, HfOverrides, LayerConfig, LayerMixer, LayerMlp, ModelConfig};
 
 /// Only a head has one of these.
 const PROJECTIONS: [&str; 4] = [".eh_proj.weight", ".e_proj.weight", "mtp.fc.weight", "mtp.fc_hidden.weight"];
@@ -43,29 +42,38 @@ impl DraftHead {
             None if model.path().is_dir() => (model.path(), Stored::open(model.path(), &model.overrides)?),
             None => return Err(CheckpointError::unsupported(model.path(), "MTP head", "in a GGUF file")),
         };
-        let places = || stored.slots.iter().filter_map(|(name, _)| place(name, model.config.layers));
+        let places = || stored.slots.iter().filter_map(|(name, _)| place(name, model.config.layers.len()));
         let last = places().filter(|(_, tensor)| FINAL_NORMS.contains(tensor)).filter_map(|(layer, _)| layer).min();
         let layers = last.filter(|last| *last < LAYERS_MAX).map_or(1, |last| last + 1);
-        let stored = stored.renamed(|name| renamed(name, model.config.layers, layers));
+        let stored = stored.renamed(|name| renamed(name, model.config.layers.len(), layers));
         if stored.slots.is_empty() {
             return Ok(None);
         }
-        let mut config = ModelConfig { layers, tie_word_embeddings: true, ..model.config.clone() };
+        let mut config = ModelConfig {
+            layers: vec![LayerConfig::PLAIN; layers],
+            layer_table: None,
+            tie_word_embeddings: true,
+            ..model.config.clone()
+        };
         let weights = stored.into_weights(&config)?;
-        let extras = layers_of_head(model, &weights, &mut config);
-        let spec = HeadSpec::mtp(&config, &extras, &model.config);
+        config.layers = (0..layers).map(|index| layer_of_head(&model.config, &weights, index)).collect();
+        if let Some(experts) = &mut config.experts {
+            experts.first_layer = 0;
+        }
+
+        let spec = HeadSpec::mtp(&config, &model.config);
         if spec.decoder.layers.iter().enumerate().any(|(index, layer)| layer.caches.is_empty() == (index == 0)) {
             return Err(CheckpointError::unsupported(path, "MTP head", "attention in other layers than its first"));
         }
-        Self::new(path, (config, extras), weights, spec, path == model.path()).map(Some)
+        let digest = (path != model.path()).then(|| config.mtp_digest());
+        Self::new(path, config, weights, spec, digest).map(Some)
     }
 }
 
 impl Checkpoint {
     /// Whether a node would find an MTP head. Without the weight files, the config says so.
-    #[doc(hidden)]
     pub fn has_mtp_head(&self) -> bool {
-        if !self.path().is_dir() || self.extras().long_rope.is_some() || has_pooled_keys(self) {
+        if !self.path().is_dir() || self.config.long_rope.is_some() || has_pooled_keys(self) {
             return false;
         }
         if self.has_weights() {
@@ -78,7 +86,7 @@ impl Checkpoint {
 }
 
 fn has_pooled_keys(model: &Checkpoint) -> bool {
-    model.extras().indexing.as_ref().is_some_and(|indexing| indexing.pool.is_some())
+    model.config.attention.indexing.as_ref().is_some_and(|indexing| indexing.pool.is_some())
 }
 
 fn is_projection(name: &str) -> bool {
@@ -112,29 +120,22 @@ fn renamed(name: &str, model_layers: usize, layers: usize) -> Option<String> {
     }
 }
 
-/// The model's settings for layers that have the parts whose tensors are there.
-fn layers_of_head(model: &Checkpoint, weights: &Weights, config: &mut ModelConfig) -> Extras {
-    let mut extras = model.extras().clone();
-    let rotary = (0..model.config.layers).any(|layer| extras.layer(&model.config, layer).rotary);
-    let parts = |layer: usize| {
-        let has = |part: &str| weights.names().any(|name| name.starts_with(&format!("model.layers.{layer}.{part}")));
-        let mixer = if has("self_attn.") { MixerPart::Attention } else { MixerPart::Absent };
-        let mlp = match (config.experts.is_some() && has("mlp.gate."), has("mlp.")) {
-            (true, _) => MlpPart::Experts,
-            (false, true) => MlpPart::Dense,
-            (false, false) => MlpPart::Absent,
-        };
-        LayerParts { mixer, rotary, mlp }
+/// A layer of `model`'s head, which has the parts whose tensors are there.
+fn layer_of_head(model: &ModelConfig, weights: &Weights, index: usize) -> LayerConfig {
+    let has = |part: &str| weights.names().any(|name| name.starts_with(&format!("model.layers.{index}.{part}")));
+    let mixer = if has("self_attn.") { LayerMixer::Attention } else { LayerMixer::Absent };
+    let mlp = match (model.experts.is_some() && has("mlp.gate."), has("mlp.")) {
+        (true, _) => LayerMlp::Experts,
+        (false, true) => LayerMlp::Dense,
+        (false, false) => LayerMlp::Absent,
     };
-    let Extras { no_mixer_layers, no_rope_layers, no_mlp_layers, dense_layers, .. } =
-        Extras::of_layers(&(0..config.layers).map(parts).collect::<Vec<_>>(), extras.mlp_biases());
-    config.experts.iter_mut().for_each(|experts| experts.first_layer = 0);
-    config.attention.windows = vec![extras.compression.as_ref().map(|compression| compression.window); config.layers];
-    extras.compression.iter_mut().for_each(|compression| compression.layers = vec![None; config.layers]);
-    extras.indexing.iter_mut().for_each(|indexing| indexing.shared_layers.clear());
-    extras.hashed_layers.clear();
-    (extras.delta_net, extras.short_conv, extras.layer_table, extras.shared_kv_layers) = (None, None, None, 0);
-    Extras { no_mixer_layers, no_rope_layers, no_mlp_layers, dense_layers, ..extras }
+    LayerConfig {
+        mixer,
+        mlp,
+        window: model.attention.compression.as_ref().map(|compression| compression.window),
+        rotary: model.layers.iter().any(|layer| model.rotates(layer)),
+        ..LayerConfig::PLAIN
+    }
 }
 
 #[cfg(test)]

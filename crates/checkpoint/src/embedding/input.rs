@@ -43,7 +43,6 @@ const TOKENIZER_FIELDS: [&str; 7] =
 
 /// How a text becomes the input of an embedding model.
 #[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct EmbeddingInput {
     /// Texts to put before an input, by name.
     pub prompts: BTreeMap<String, String>,
@@ -61,7 +60,6 @@ pub struct EmbeddingInput {
 
 /// What an embedding model gives its chat template beside the messages.
 #[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct EmbeddingTemplate {
     /// End with the opening of the assistant's turn.
     pub add_generation_prompt: bool,

@@ -15,7 +15,6 @@ const QWEN3_NAME: &str = "qwen3-reranker";
 
 /// How a decoder scores a pair of texts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Reranker {
     /// The token that says that the document does not fit.
     pub no: u32,

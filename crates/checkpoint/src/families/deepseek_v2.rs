@@ -3,10 +3,10 @@
 pub(super) mod gguf;
 
 use super::{Family, InGguf, Result};
-use crate::directory_parts::{Parts, layers, refuse_attention_options, turned};
+use crate::directory_parts::{refuse_attention_options, turned};
 use crate::directory_rope::{RopeRules, rope_object};
 use crate::json_file::JsonFile;
-use crate::{Attention, AttentionKind, CheckpointError, Experts, Groups, Latent, Router, Score, Yarn};
+use crate::{Attention, AttentionKind, CheckpointError, Experts, Groups, Latent, ModelConfig, Router, Score, Yarn};
 
 pub(super) const FAMILY: Family = Family {
     name: "deepseek_v2",
@@ -17,7 +17,7 @@ pub(super) const FAMILY: Family = Family {
     ..Family::BASE
 };
 
-fn read(json: &JsonFile) -> Result<Parts> {
+fn read(json: &JsonFile) -> Result<ModelConfig> {
     latent_model(json, true, |json, count| with_shared_experts(json, count, 2, router(json)?))
 }
 
@@ -32,7 +32,7 @@ fn router(json: &JsonFile) -> Result<Router> {
 }
 
 /// `pairs` is [`Latent::pairs`]; `experts` reads so many routed experts.
-pub(super) fn latent_model(json: &JsonFile, pairs: bool, experts: fn(&JsonFile, usize) -> Result<Experts>) -> Result<Parts> {
+pub(super) fn latent_model(json: &JsonFile, pairs: bool, experts: fn(&JsonFile, usize) -> Result<Experts>) -> Result<ModelConfig> {
     refuse_attention_options(json)?;
     if json.is_true("attention_bias")? {
         return Err(CheckpointError::unsupported(&json.path, "attention_bias", true));
@@ -45,18 +45,16 @@ pub(super) fn latent_model(json: &JsonFile, pairs: bool, experts: fn(&JsonFile, 
         value_dim: json.needed("v_head_dim")?,
         pairs,
     };
-    let (hidden_size, layers) = (json.needed("hidden_size")?, layers(json, "num_hidden_layers")?);
-    let query_dim = latent.plain_dim.saturating_add(latent.turned_dim);
-    let attention = Attention {
-        heads: json.needed("num_attention_heads")?,
-        kind: AttentionKind::Latent(latent),
-        qkv_bias: false,
-        output_bias: false,
-        scale: (query_dim as f64).powf(-0.5) * sharpening(json)?.powi(2),
-        windows: vec![None; layers],
-    };
+    let hidden_size = json.needed("hidden_size")?;
+    let mut attention = Attention::new(json.needed("num_attention_heads")?, AttentionKind::Latent(latent));
+    attention.scale *= sharpening(json)?.powi(2);
     let experts = json.count("n_routed_experts")?.map(|count| experts(json, count)).transpose()?;
-    Ok(Parts { experts, ..turned(json, hidden_size, attention, RopeRules::LLAMA)? })
+
+    let mut config = turned(json, hidden_size, attention, RopeRules::LLAMA)?;
+    if let Some(experts) = experts {
+        config.add_experts(experts);
+    }
+    Ok(config)
 }
 
 /// transformers' `yarn_apply_mscale`: scores are sharpened twice where the configuration says for all dimensions.
@@ -77,7 +75,7 @@ pub(super) fn with_shared_experts(json: &JsonFile, count: usize, default_shared:
     let shared = json.count("n_shared_experts")?.unwrap_or(if json.has("n_shared_experts") { 0 } else { default_shared });
     let first_layer = json.count("first_k_dense_replace")?.unwrap_or(0);
     let chosen = json.needed("num_experts_per_tok")?;
-    Ok(Experts { count, chosen, width, shared_width: width.saturating_mul(shared), first_layer, router })
+    Ok(Experts { shared_width: width.saturating_mul(shared), first_layer, router, ..Experts::top_k(count, chosen, width) })
 }
 
 pub(super) fn groups(json: &JsonFile, best: usize) -> Result<Groups> {

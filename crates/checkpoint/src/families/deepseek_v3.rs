@@ -1,9 +1,8 @@
 //! DeepSeek-V3 and Kimi K2: V2 with experts that are chosen by sigmoid and a learned bias.
 
 use super::{Family, InGguf, Result, deepseek_v2};
-use crate::directory_parts::Parts;
 use crate::json_file::JsonFile;
-use crate::{Experts, Router, Score};
+use crate::{Experts, ModelConfig, Router, Score};
 
 pub(super) const FAMILY: Family = Family {
     name: "deepseek_v3",
@@ -14,7 +13,7 @@ pub(super) const FAMILY: Family = Family {
     ..Family::BASE
 };
 
-fn read(json: &JsonFile) -> Result<Parts> {
+fn read(json: &JsonFile) -> Result<ModelConfig> {
     deepseek_v2::latent_model(json, json.flag("rope_interleave", true)?, experts)
 }
 

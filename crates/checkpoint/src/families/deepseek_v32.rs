@@ -3,9 +3,8 @@
 use serde_json::{Value, json};
 
 use super::{Family, Result, glm4_moe_lite};
-use crate::directory_parts::Parts;
 use crate::json_file::JsonFile;
-use crate::{CheckpointError, Indexing};
+use crate::{CheckpointError, Indexing, ModelConfig};
 
 pub(super) const FAMILY: Family =
     Family { name: "deepseek_v32", aliases: &["DeepseekV32ForCausalLM"], defaults, read, ..Family::BASE };
@@ -19,7 +18,7 @@ fn defaults() -> Value {
     })
 }
 
-fn read(json: &JsonFile) -> Result<Parts> {
+fn read(json: &JsonFile) -> Result<ModelConfig> {
     let shares = |field: &&str| json.get(field).is_some_and(|value| value != 1);
     if let Some(field) = ["indexer_types", "index_topk_pattern", "index_topk_freq"].into_iter().find(shares) {
         return Err(CheckpointError::unsupported(&json.path, field, "indexers that layers share"));
@@ -27,8 +26,12 @@ fn read(json: &JsonFile) -> Result<Parts> {
     indexed_model(json, false, |_, _| Ok(Vec::new()))
 }
 
-/// `pairs` is [`Indexing::pairs`]; `shared` reads [`Indexing::shared_layers`] of so many layers.
-pub(super) fn indexed_model(json: &JsonFile, pairs: bool, shared: fn(&JsonFile, usize) -> Result<Vec<usize>>) -> Result<Parts> {
+/// `pairs` is [`Indexing::pairs`]; `shared` reads which of so many layers have no indexer of their own.
+pub(super) fn indexed_model(
+    json: &JsonFile,
+    pairs: bool,
+    shared: fn(&JsonFile, usize) -> Result<Vec<usize>>,
+) -> Result<ModelConfig> {
     json.only_flag("rope_interleave", true)?;
     json.only_flag("indexer_rope_interleave", pairs)?;
     json.needed("q_lora_rank")?;
@@ -36,13 +39,16 @@ pub(super) fn indexed_model(json: &JsonFile, pairs: bool, shared: fn(&JsonFile, 
     if let Some(types) = json.get("layer_types").filter(|types| !types.as_array().is_some_and(|all| all.iter().all(is_indexed))) {
         return Err(CheckpointError::unsupported(&json.path, "layer_types", types));
     }
-    let mut parts = glm4_moe_lite::listed_experts(json)?;
-    parts.extras.indexing = Some(Indexing { shared_layers: shared(json, parts.layers)?, ..indexing(json, pairs)? });
-    Ok(parts)
+    let mut config = glm4_moe_lite::listed_experts(json)?;
+    for index in shared(json, config.layers.len())? {
+        config.layers[index].shares_indexer = true;
+    }
+    config.attention.indexing = Some(indexing(json, pairs)?);
+    Ok(config)
 }
 
-/// An indexer that no layer shares.
+/// An indexer with a key for each entry.
 pub(super) fn indexing(json: &JsonFile, pairs: bool) -> Result<Indexing> {
     let (heads, head_dim) = (json.needed("index_n_heads")?, json.needed("index_head_dim")?);
-    Ok(Indexing { top_k: json.needed("index_topk")?, heads, head_dim, pairs, shared_layers: Vec::new(), pool: None })
+    Ok(Indexing { top_k: json.needed("index_topk")?, heads, head_dim, pairs, pool: None })
 }

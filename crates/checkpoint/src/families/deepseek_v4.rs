@@ -1,16 +1,17 @@
 //! DeepSeek-V4: compressed KV beside a sliding window, hyper-connections, and experts that the first layers choose by token id.
 
+use millrace_ggml::GgmlType;
 use serde_json::{Value, json};
 
 use super::{Family, Result, deepseek_v2, deepseek_v32};
-use crate::directory_parts::{Parts, layers, numbers, refuse_attention_options, turned};
+use crate::directory_parts::{layers, numbers, refuse_attention_options, turned};
 use crate::directory_rope::{RopeRules, rope_object};
 use crate::json_file::JsonFile;
 use crate::names::Renames;
 use crate::weights::{Order, Slot};
 use crate::{
-    Activation, Attention, AttentionKind, CheckpointError, Compress, Compression, Experts, Extras, Latent, Router, Score, Streams,
-    TensorType,
+    Activation, Attention, AttentionKind, CheckpointError, Compress, Compression, Experts, Latent, LayerMlp, ModelConfig, Router,
+    Score, Streams,
 };
 
 pub(super) const FAMILY: Family =
@@ -63,7 +64,7 @@ fn defaults() -> Value {
     })
 }
 
-fn read(json: &JsonFile) -> Result<Parts> {
+fn read(json: &JsonFile) -> Result<ModelConfig> {
     refuse_attention_options(json)?;
     json.only_flag("attention_bias", false)?;
     for field in ["num_key_value_heads", "n_shared_experts", "n_group"] {
@@ -72,29 +73,39 @@ fn read(json: &JsonFile) -> Result<Parts> {
         }
     }
     let number = |field: &str| json.need(field, json.number(field)?);
-    let (compression, [main, compress]) = (compression(json)?, rope_settings(json)?);
-    let attention = attention(json, &compression)?;
-    let window_rope = RopeRules::LLAMA.read(&main, attention.turned_dim(), json.needed("max_position_embeddings")?)?.rope;
-    let parts = turned(&compress, json.needed("hidden_size")?, attention, RopeRules::LLAMA)?;
-    let extras = Extras {
-        window_rope: Some(window_rope),
-        activation: Activation::ClampedSilu { limit: number("swiglu_limit")? },
-        indexing: Some(deepseek_v32::indexing(json, true)?),
-        streams: Some(Streams {
-            count: json.needed("hc_mult")?,
-            iterations: json.needed("hc_sinkhorn_iters")?,
-            eps: number("hc_eps")?,
-        }),
-        sqrt_softplus_scores: json.text("scoring_func")?.is_none_or(|name| name == "sqrtsoftplus"),
-        hashed_layers: hashed_layers(json, parts.layers)?,
-        compression: Some(compression),
-        ..parts.extras
+    let compress_by_layer = compress_by_layer(json)?;
+    let compression = Compression {
+        window: json.needed("sliding_window")?,
+        output_groups: json.needed("o_groups")?,
+        output_rank: json.needed("o_lora_rank")?,
     };
-    Ok(Parts { experts: Some(experts(json)?), extras, ..parts })
+    let [main, compress] = rope_settings(json)?;
+    let attention = attention(json)?;
+    let window_rope = RopeRules::LLAMA.read(&main, attention.turned_dim(), json.needed("max_position_embeddings")?)?.rope;
+
+    let mut config = turned(&compress, json.needed("hidden_size")?, attention, RopeRules::LLAMA)?;
+    config.window_rope = Some(window_rope);
+    config.mlp.activation = Activation::ClampedSilu { limit: number("swiglu_limit")? };
+    config.attention.indexing = Some(deepseek_v32::indexing(json, true)?);
+    config.streams =
+        Some(Streams { count: json.needed("hc_mult")?, iterations: json.needed("hc_sinkhorn_iters")?, eps: number("hc_eps")? });
+
+    // Only the layers that do not compress are bound to the window.
+    for (layer, compress) in config.layers.iter_mut().zip(compress_by_layer) {
+        layer.compress = compress;
+        layer.window = compress.is_none().then_some(compression.window);
+    }
+    config.attention.compression = Some(compression);
+
+    config.add_experts(experts(json)?);
+    for index in hashed_layers(json, config.layers.len())? {
+        config.layers[index].mlp = LayerMlp::HashedExperts;
+    }
+    Ok(config)
 }
 
-/// Described as MLA whose cached vector is a whole head. Only the layers that do not compress are bound to the window.
-fn attention(json: &JsonFile, compression: &Compression) -> Result<Attention> {
+/// Described as MLA whose cached vector is a whole head.
+fn attention(json: &JsonFile) -> Result<Attention> {
     let head_dim = json.needed("head_dim")?;
     let turned_dim = match (json.number("partial_rotary_factor")?, json.count("qk_rope_head_dim")?) {
         (None, Some(dim)) => dim,
@@ -104,17 +115,11 @@ fn attention(json: &JsonFile, compression: &Compression) -> Result<Attention> {
         return json.wrong("qk_rope_head_dim", &format!("{turned_dim} is not less than head_dim {head_dim}"));
     };
     let query_rank = Some(json.needed("q_lora_rank")?);
-    Ok(Attention {
-        heads: json.needed("num_attention_heads")?,
-        kind: AttentionKind::Latent(Latent { query_rank, rank, plain_dim: rank, turned_dim, value_dim: head_dim, pairs: false }),
-        qkv_bias: false,
-        output_bias: false,
-        scale: (head_dim as f64).powf(-0.5),
-        windows: compression.layers.iter().map(|layer| layer.is_none().then_some(compression.window)).collect(),
-    })
+    let latent = Latent { query_rank, rank, plain_dim: rank, turned_dim, value_dim: head_dim, pairs: false };
+    Ok(Attention::new(json.needed("num_attention_heads")?, AttentionKind::Latent(latent)))
 }
 
-fn compression(json: &JsonFile) -> Result<Compression> {
+fn compress_by_layer(json: &JsonFile) -> Result<Vec<Option<Compress>>> {
     let rates = json.object("compress_rates")?;
     let ratio = |older: &str, kind: &str, default: usize| -> Result<usize> {
         Ok(json.count(older)?.or(rates.as_ref().map_or(Ok(None), |rates| rates.count(kind))?).unwrap_or(default))
@@ -122,12 +127,7 @@ fn compression(json: &JsonFile) -> Result<Compression> {
     let indexed = Compress { ratio: ratio("compress_rate_csa", INDEXED, 4)?, indexed: true };
     let heavy = Compress { ratio: ratio("compress_rate_hca", HEAVY, 128)?, indexed: false };
     let compress = |kind: &str| (kind != SLIDING).then_some(if kind == INDEXED { indexed } else { heavy });
-    Ok(Compression {
-        window: json.needed("sliding_window")?,
-        layers: layer_types(json, layers(json, "num_hidden_layers")?)?.into_iter().map(compress).collect(),
-        output_groups: json.needed("o_groups")?,
-        output_rank: json.needed("o_lora_rank")?,
-    })
+    Ok(layer_types(json, layers(json, "num_hidden_layers")?)?.into_iter().map(compress).collect())
 }
 
 fn layer_types(json: &JsonFile, layers: usize) -> Result<Vec<&'static str>> {
@@ -199,7 +199,8 @@ fn experts(json: &JsonFile) -> Result<Experts> {
     let scale = json.need("routed_scaling_factor", json.number("routed_scaling_factor")?)?;
     let router = Router { score: Score::Sigmoid, bias: true, groups: None, normalised: true, scale };
     let experts = deepseek_v2::with_shared_experts(json, json.needed("n_routed_experts")?, 1, router)?;
-    Ok(Experts { first_layer: 0, shared_width: experts.width, ..experts })
+    let sqrt_softplus = json.text("scoring_func")?.is_none_or(|name| name == "sqrtsoftplus");
+    Ok(Experts { first_layer: 0, shared_width: experts.width, sqrt_softplus, ..experts })
 }
 
 fn canonical(name: String, mut slot: Slot) -> (String, Slot) {
@@ -212,7 +213,7 @@ fn canonical(name: String, mut slot: Slot) -> (String, Slot) {
     if let (true, Some((_, bytes))) = (name.ends_with(".tid2eid"), bytes)
         && slot.shape.iter().try_fold(bytes, |product: usize, side| product.checked_mul(*side)) == Some(slot.range.len())
     {
-        (slot.dtype, slot.order) = (Ok(TensorType::F32), Order::Integers { bytes });
+        (slot.dtype, slot.order) = (Ok(GgmlType::F32), Order::Integers { bytes });
     }
     (name, slot)
 }

@@ -3,7 +3,8 @@
 use serde_json::json;
 
 use super::{Family, GgufFamily, InGguf, Result};
-use crate::directory_parts::{Heads, Parts, refuse_options, same_window};
+use crate::ModelConfig;
+use crate::directory_parts::{Heads, refuse_options, same_window};
 use crate::directory_rope::RopeRules;
 use crate::json_file::JsonFile;
 use crate::names::zero_centred_norms;
@@ -26,12 +27,12 @@ pub(super) const FAMILY: Family = Family {
     ..Family::BASE
 };
 
-fn read(json: &JsonFile) -> Result<Parts> {
+fn read(json: &JsonFile) -> Result<ModelConfig> {
     refuse_options(json, &["sliding_window"])?;
-    let mut parts = HEADS.parts(json, RopeRules::LLAMA)?;
-    parts.attention.windows = same_window(json, parts.layers, json.count("sliding_window")?)?;
-    parts.extras.sandwich_norms = true;
-    Ok(parts)
+    let mut config = HEADS.config(json, RopeRules::LLAMA)?;
+    config.set_windows(same_window(json, config.layers.len(), json.count("sliding_window")?)?);
+    config.norm.sandwich = true;
+    Ok(config)
 }
 
 mod tests {
@@ -74,7 +75,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let model = open_as("ExampleForCausalLM", directory.path()).unwrap();
         assert_example(&model);
-        assert_eq!(model.spec().windows(), vec![Some(24); model.config.layers]);
+        assert_eq!(model.spec().windows(), vec![Some(24); model.config.layers.len()]);
         let norm = |model: &Checkpoint| model.tensor("model.norm.weight").unwrap().to_f32();
         assert_eq!(norm(&model), norm(&Checkpoint::open(&fixture("tiny-gemma3")).unwrap()));
     }

@@ -3,7 +3,8 @@
 use serde_json::{Value, json};
 
 use super::{Family, InGguf, Result, gemma3};
-use crate::directory_parts::{Heads, Parts, layer_windows, refuse_options};
+use crate::ModelConfig;
+use crate::directory_parts::{Heads, layer_windows, refuse_options};
 use crate::directory_rope::RopeRules;
 use crate::json_file::JsonFile;
 use crate::names::zero_centred_norms;
@@ -27,11 +28,11 @@ fn defaults() -> Value {
     })
 }
 
-fn read(json: &JsonFile) -> Result<Parts> {
+fn read(json: &JsonFile) -> Result<ModelConfig> {
     let own = ["attention_bias", "attn_logit_softcapping", "final_logit_softcapping", "query_pre_attn_scalar", "sliding_window"];
     refuse_options(json, &own)?;
-    let mut parts = gemma3::gemma_parts(json, Heads::with_attention_bias(json)?, RopeRules::LLAMA)?;
-    parts.attention.windows = layer_windows(json, parts.layers, 2)?;
-    parts.extras.attention_softcap = json.number("attn_logit_softcapping")?;
-    Ok(parts)
+    let mut config = gemma3::gemma_config(json, Heads::with_attention_bias(json)?, RopeRules::LLAMA)?;
+    config.set_windows(layer_windows(json, config.layers.len(), 2)?);
+    config.attention.softcap = json.number("attn_logit_softcapping")?;
+    Ok(config)
 }

@@ -3,14 +3,14 @@
 use serde_json::{Value, json};
 
 use super::{Family, GgufFamily, InGguf, Result};
-use crate::directory_parts::{Heads, Parts, layer_windows, refuse_options};
+use crate::directory_parts::{Heads, layer_windows, refuse_options};
 use crate::directory_rope::RopeRules;
 use crate::gguf_model::Keys;
 use crate::gguf_parts;
 use crate::json_file::JsonFile;
 use crate::names::zero_centred_norms;
 use crate::parts::count;
-use crate::{Activation, CheckpointError, Extras, ModelConfig, Positions, Rope, Scaling};
+use crate::{Activation, CheckpointError, ModelConfig, Positions, Rope, Scaling};
 
 pub(super) const FAMILY: Family = Family {
     name: "gemma3_text",
@@ -40,55 +40,53 @@ fn defaults() -> Value {
     })
 }
 
-fn read(json: &JsonFile) -> Result<Parts> {
+fn read(json: &JsonFile) -> Result<ModelConfig> {
     refuse_options(json, &["attention_bias", "final_logit_softcapping", "query_pre_attn_scalar", "sliding_window"])?;
     let rules = |theta, layer_type| RopeRules { theta, layer_type: Some(layer_type), ..RopeRules::LLAMA };
     let heads = Heads { norms: true, ..Heads::with_attention_bias(json)? };
-    let mut parts = gemma_parts(json, heads, rules(1e6, "full_attention"))?;
+    let mut config = gemma_config(json, heads, rules(1e6, "full_attention"))?;
     let period = json.count("sliding_window_pattern")?.unwrap_or(6);
     count(&json.path, "sliding_window_pattern", period, usize::MAX)?;
-    parts.attention.windows = layer_windows(json, parts.layers, period)?;
-    let local = rules(1e4, "sliding_attention").read(json, parts.attention.turned_dim(), parts.max_positions)?;
-    if local.scale.is_some() || parts.extras.rope_scale.is_some() {
+    config.set_windows(layer_windows(json, config.layers.len(), period)?);
+    let local = rules(1e4, "sliding_attention").read(json, config.attention.turned_dim(), config.max_positions)?;
+    if local.scale.is_some() || config.rope_scale.is_some() {
         return Err(CheckpointError::unsupported(&json.path, "rope_parameters.truncate", false));
     }
-    parts.extras.window_rope = Some(local.rope).filter(|rope| parts.positions != Positions::Rotary(rope.clone()));
-    Ok(parts)
+    config.window_rope = Some(local.rope).filter(|rope| config.positions != Positions::Rotary(rope.clone()));
+    Ok(config)
 }
 
 /// What the generations of Gemma share.
-pub(super) fn gemma_parts(json: &JsonFile, heads: Heads, rules: RopeRules) -> Result<Parts> {
+pub(super) fn gemma_config(json: &JsonFile, heads: Heads, rules: RopeRules) -> Result<ModelConfig> {
     json.only("hidden_activation", &["gelu_pytorch_tanh", "gelu_new", "silu"])?;
     // transformers does not read `hidden_act` here, and fine-tunes carry a copy of `hidden_activation` in it.
     json.only("hidden_act", &["gelu_pytorch_tanh", "gelu_new", "silu"])?;
-    let mut parts = heads.parts(&json.without("hidden_act"), rules)?;
-    parts.attention.scale = match json.number("query_pre_attn_scalar")? {
+    let mut config = heads.config(&json.without("hidden_act"), rules)?;
+    config.attention.scale = match json.number("query_pre_attn_scalar")? {
         Some(scalar) if scalar > 0.0 => scalar.powf(-0.5),
         _ => return json.wrong("query_pre_attn_scalar", "is not a number above 0"),
     };
-    let extras = &mut parts.extras;
-    extras.activation = if json.text("hidden_activation")? == Some("silu") { Activation::Silu } else { Activation::Gelu };
-    extras.embedding_scale = Some((parts.hidden_size as f64).sqrt());
-    extras.logit_softcap = json.number("final_logit_softcapping")?;
-    extras.sandwich_norms = true;
-    Ok(parts)
+    config.mlp.activation = if json.text("hidden_activation")? == Some("silu") { Activation::Silu } else { Activation::Gelu };
+    config.embedding_scale = Some((config.hidden_size as f64).sqrt());
+    config.logit_softcap = json.number("final_logit_softcapping")?;
+    config.norm.sandwich = true;
+    Ok(config)
 }
 
-pub(super) fn complete_gguf(keys: &Keys<'_>, config: &mut ModelConfig) -> Result<Extras> {
+pub(super) fn complete_gguf(keys: &Keys<'_>, config: &mut ModelConfig) -> Result<()> {
     gguf_parts::apply_window_pattern(keys, config, 6)?;
     let attention = &mut config.attention;
-    if config.layers == GEMMA3_27B_LAYERS {
+    if config.layers.len() == GEMMA3_27B_LAYERS {
         attention.scale = (config.hidden_size as f64 / attention.heads as f64).powf(-0.5);
     }
     if let Some(cap) = keys.float("attn_logit_softcapping")?.filter(|&cap| cap != 0.0) {
         return Err(keys.unsupported("attn_logit_softcapping", cap));
     }
-    Ok(Extras {
-        embedding_scale: Some((config.hidden_size as f64).sqrt()),
-        logit_softcap: keys.float("final_logit_softcapping")?.filter(|&cap| cap != 0.0),
-        sandwich_norms: true,
-        window_rope: Some(Rope { theta: keys.float("rope.freq_base_swa")?.unwrap_or(10_000.0), scaling: Scaling::Plain }),
-        activation: Activation::Gelu,
-        ..Extras::default()
-    })
+
+    config.embedding_scale = Some((config.hidden_size as f64).sqrt());
+    config.logit_softcap = keys.float("final_logit_softcapping")?.filter(|&cap| cap != 0.0);
+    config.norm.sandwich = true;
+    config.window_rope = Some(Rope { theta: keys.float("rope.freq_base_swa")?.unwrap_or(10_000.0), scaling: Scaling::Plain });
+    config.mlp.activation = Activation::Gelu;
+    Ok(())
 }

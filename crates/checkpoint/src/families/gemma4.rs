@@ -5,14 +5,17 @@ mod gguf;
 
 use serde_json::{Value, json};
 
-use super::gemma3::gemma_parts;
+use super::gemma3::gemma_config;
 use super::{Family, InGguf, Result};
-use crate::directory_parts::{Heads, Parts, layers, layers_of_type, refuse_options};
+use crate::directory_parts::{Heads, layers, layers_of_type, refuse_options};
 use crate::directory_rope::RopeRules;
 use crate::json_file::JsonFile;
 use crate::parts::count;
 use crate::weights::Slot;
-use crate::{AttentionKind, CheckpointError, EXPERTS_MAX, Experts, Grouped, HEAD_DIM_MAX, HEADS_MAX, LayerTable, Positions};
+use crate::{
+    AttentionKind, CheckpointError, EXPERTS_MAX, Experts, Grouped, HEAD_DIM_MAX, HEADS_MAX, LayerConfig, LayerTable, ModelConfig,
+    Positions,
+};
 
 pub(super) const FAMILY: Family = Family {
     name: "gemma4_text",
@@ -42,23 +45,24 @@ fn canonical(name: String, slot: Slot) -> (String, Slot) {
     (name.replace(".moe.experts.", ".experts."), slot)
 }
 
-pub(super) fn read(json: &JsonFile) -> Result<Parts> {
+pub(super) fn read(json: &JsonFile) -> Result<ModelConfig> {
     refuse_unimplemented(json)?;
     let heads = Heads { norms: true, ..Heads::with_attention_bias(json)? };
     let unscaled = json.without("rope_parameters").with_defaults(json!({"query_pre_attn_scalar": 1}));
-    let mut parts = gemma_parts(&unscaled, heads, RopeRules::LLAMA)?;
-    parts.attention.windows = windows(json)?;
-    read_heads(json, &mut parts)?;
-    read_ropes(json, &mut parts)?;
-    read_shared_kv(json, &mut parts)?;
+    let mut config = gemma_config(&unscaled, heads, RopeRules::LLAMA)?;
+    config.set_windows(windows(json)?);
+    read_heads(json, &mut config)?;
+    read_ropes(json, &mut config)?;
+    read_shared_kv(json, &mut config)?;
     if json.is_true("enable_moe_block")? {
-        (parts.experts, parts.extras.expert_branch) = (Some(experts(json, parts.mlp.width)?), true);
+        config.add_experts(experts(json, config.mlp.width)?);
     }
     if let Some(width) = json.count("hidden_size_per_layer_input")?.filter(|width| *width > 0) {
-        parts.extras.layer_table = Some(LayerTable { vocab_size: json.needed("vocab_size_per_layer_input")?, width });
+        config.layer_table = Some(LayerTable { vocab_size: json.needed("vocab_size_per_layer_input")?, width });
     }
-    (parts.extras.value_norm, parts.extras.layer_scales) = (true, true);
-    Ok(parts)
+    config.attention.value_norm = true;
+    config.layer_scales = true;
+    Ok(config)
 }
 
 fn refuse_unimplemented(json: &JsonFile) -> Result<()> {
@@ -81,17 +85,19 @@ fn windows(json: &JsonFile) -> Result<Vec<Option<usize>>> {
 }
 
 /// The model's heads are those of full attention.
-fn read_heads(json: &JsonFile, parts: &mut Parts) -> Result<()> {
-    let AttentionKind::Grouped(plain) = &parts.attention.kind else { unreachable!("`Heads` makes grouped attention") };
-    let (windows, keys_as_values) = (&parts.attention.windows, json.is_true("attention_k_eq_v")?);
+fn read_heads(json: &JsonFile, config: &mut ModelConfig) -> Result<()> {
+    let AttentionKind::Grouped(plain) = &config.attention.kind else { unreachable!("`Heads` makes grouped attention") };
+    let (windows, keys_as_values) = (&config.windows(), json.is_true("attention_k_eq_v")?);
     let [full, sliding] = match json.has("per_layer_config") {
         true => heads_by_layer(json, plain, windows)?,
         false => [Some(global_heads(json, plain, keys_as_values)?), Some(plain.clone())],
     };
     let full = full.expect("the last layer has full attention");
-    parts.extras.window_heads = sliding.filter(|sliding| *sliding != full && windows.iter().any(Option::is_some));
-    parts.extras.keys_as_values = (0..parts.layers).filter(|layer| keys_as_values && windows[*layer].is_none()).collect();
-    parts.attention.kind = AttentionKind::Grouped(full);
+    config.attention.window_heads = sliding.filter(|sliding| *sliding != full && windows.iter().any(Option::is_some));
+    for layer in &mut config.layers {
+        layer.keys_as_values = keys_as_values && layer.window.is_none();
+    }
+    config.attention.kind = AttentionKind::Grouped(full);
     Ok(())
 }
 
@@ -146,7 +152,7 @@ fn override_heads(own: &JsonFile, heads: &mut Grouped) -> Result<()> {
     Ok(())
 }
 
-fn read_ropes(json: &JsonFile, parts: &mut Parts) -> Result<()> {
+fn read_ropes(json: &JsonFile, config: &mut ModelConfig) -> Result<()> {
     let published = json!({"rope_parameters": {
         "sliding_attention": {"rope_type": "default", "rope_theta": 1e4},
         "full_attention": {"rope_type": "proportional", "partial_rotary_factor": 0.25, "rope_theta": 1e6},
@@ -156,7 +162,7 @@ fn read_ropes(json: &JsonFile, parts: &mut Parts) -> Result<()> {
     } else {
         json.without("rope_parameters").with_defaults(published)
     };
-    let (by_type, max_positions) = (json.need("rope_parameters", json.object("rope_parameters")?)?, parts.max_positions);
+    let (by_type, max_positions) = (json.need("rope_parameters", json.object("rope_parameters")?)?, config.max_positions);
     let read = |layer_type, head_dim| {
         let own = by_type.need(layer_type, by_type.object(layer_type)?)?;
         let theta = own.need("rope_theta", own.number("rope_theta")?)?;
@@ -166,29 +172,41 @@ fn read_ropes(json: &JsonFile, parts: &mut Parts) -> Result<()> {
             max_positions,
         )
     };
-    let (full_dim, extras) = (parts.attention.turned_dim(), &mut parts.extras);
+    let full_dim = config.attention.turned_dim();
     let full = read("full_attention", full_dim)?;
-    if parts.attention.windows.iter().any(Option::is_some) {
-        let sliding = read("sliding_attention", extras.window_heads.as_ref().map_or(full_dim, |heads| heads.head_dim))?;
+    if config.has_windows() {
+        let sliding = read("sliding_attention", config.attention.window_heads.as_ref().map_or(full_dim, |heads| heads.head_dim))?;
         if sliding.scale.is_some() {
             return Err(CheckpointError::unsupported(&json.path, "rope_parameters.sliding_attention.truncate", false));
         }
-        extras.window_rope = Some(sliding.rope);
+        config.window_rope = Some(sliding.rope);
     }
-    (parts.positions, extras.rope_scale) = (Positions::Rotary(full.rope), full.scale);
-    parts.max_positions = max_positions.max(full.positions);
+    (config.positions, config.rope_scale) = (Positions::Rotary(full.rope), full.scale);
+    config.max_positions = max_positions.max(full.positions);
     Ok(())
 }
 
-fn read_shared_kv(json: &JsonFile, parts: &mut Parts) -> Result<()> {
+fn read_shared_kv(json: &JsonFile, config: &mut ModelConfig) -> Result<()> {
     let shared = json.count("num_kv_shared_layers")?.unwrap_or(0);
-    let (own, sharing) = parts.attention.windows.split_at(parts.layers.saturating_sub(shared));
-    if sharing.iter().any(|window| !own.contains(window)) {
-        return json.wrong("num_kv_shared_layers", &format!("{shared} leaves a layer type without a layer that has KV"));
+    if let Err(reason) = share_kv(&mut config.layers, shared) {
+        return json.wrong("num_kv_shared_layers", &reason);
     }
-    parts.extras.shared_kv_layers = shared;
     if json.is_true("use_double_wide_mlp")? {
-        parts.extras.double_mlp_layers = (own.len()..parts.layers).collect();
+        for layer in &mut config.layers {
+            layer.double_mlp = layer.kv_from.is_some();
+        }
+    }
+    Ok(())
+}
+
+/// Lets each of the last `shared` layers read the KV of the last other layer with the same window.
+fn share_kv(layers: &mut [LayerConfig], shared: usize) -> std::result::Result<(), String> {
+    let (own, sharing) = layers.split_at_mut(layers.len().saturating_sub(shared));
+    for layer in sharing {
+        let Some(source) = own.iter().rposition(|source| source.window == layer.window) else {
+            return Err(format!("{shared} leaves a layer type without a layer that has KV"));
+        };
+        layer.kv_from = Some(source);
     }
     Ok(())
 }
@@ -197,5 +215,5 @@ fn experts(json: &JsonFile, dense_width: usize) -> Result<Experts> {
     let (all, chosen) = (json.needed("num_experts")?, json.needed("top_k_experts")?);
     count(&json.path, "num_experts", all, EXPERTS_MAX)?;
     count(&json.path, "top_k_experts", chosen, all)?;
-    Ok(Experts { shared_width: dense_width, ..Experts::top_k(all, chosen, json.needed("moe_intermediate_size")?) })
+    Ok(Experts { shared_width: dense_width, is_branch: true, ..Experts::top_k(all, chosen, json.needed("moe_intermediate_size")?) })
 }

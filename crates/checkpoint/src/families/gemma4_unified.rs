@@ -3,9 +3,8 @@
 use serde_json::{Value, json};
 
 use super::{Family, InGguf, Result, gemma4};
-use crate::CheckpointError;
-use crate::directory_parts::Parts;
 use crate::json_file::JsonFile;
+use crate::{CheckpointError, ModelConfig};
 
 pub(super) const FAMILY: Family = Family {
     name: "gemma4_unified_text",
@@ -24,7 +23,7 @@ fn defaults() -> Value {
     defaults
 }
 
-fn read(json: &JsonFile) -> Result<Parts> {
+fn read(json: &JsonFile) -> Result<ModelConfig> {
     json.only_flag("enable_moe_block", false)?;
     match json.count("hidden_size_per_layer_input")? {
         Some(width @ 1..) => Err(CheckpointError::unsupported(&json.path, "hidden_size_per_layer_input", width)),

@@ -3,12 +3,12 @@
 use serde_json::{Value, json};
 
 use super::{Family, GgufFamily, InGguf, Result, RopeExtent, deepseek_v3};
-use crate::directory_parts::{Heads, Parts, expert_count, refuse_options, same_window};
+use crate::directory_parts::{Heads, expert_count, refuse_options, same_window};
 use crate::directory_rope::RopeRules;
 use crate::gguf_model::Keys;
 use crate::gguf_parts::{self, SIGMOID, layers_with};
 use crate::json_file::JsonFile;
-use crate::{AttentionKind, Experts, Extras, ModelConfig, Router, Score};
+use crate::{AttentionKind, Experts, ModelConfig, Router, Score};
 
 pub(super) const FAMILY: Family = Family {
     name: "glm4_moe",
@@ -34,15 +34,15 @@ fn defaults() -> Value {
     })
 }
 
-fn read(json: &JsonFile) -> Result<Parts> {
+fn read(json: &JsonFile) -> Result<ModelConfig> {
     let routing = ["first_k_dense_replace", "n_shared_experts", "routed_scaling_factor", "scoring_func", "topk_method"];
     refuse_options(json, &[&routing[..], &["attention_bias", "use_qk_norm", "norm_topk_prob"]].concat())?;
     let heads = Heads { norms: json.is_true("use_qk_norm")?, qkv_bias: json.is_true("attention_bias")?, ..Heads::PLAIN };
-    let mut parts = heads.parts(json, RopeRules { partial: Some(0.5), ..RopeRules::LLAMA })?;
-    parts.attention.windows = same_window(json, parts.layers, None)?;
+    let mut config = heads.config(json, RopeRules { partial: Some(0.5), ..RopeRules::LLAMA })?;
+    config.set_windows(same_window(json, config.layers.len(), None)?);
     let experts = expert_count(json, ["n_routed_experts", "num_local_experts"], 128)?;
-    parts.experts = Some(deepseek_v3::experts(json, experts)?);
-    Ok(parts)
+    config.add_experts(deepseek_v3::experts(json, experts)?);
+    Ok(config)
 }
 
 fn gguf_experts(keys: &Keys<'_>) -> Result<Experts> {
@@ -58,10 +58,10 @@ fn gguf_experts(keys: &Keys<'_>) -> Result<Experts> {
     })
 }
 
-fn complete_gguf(keys: &Keys<'_>, config: &mut ModelConfig) -> Result<Extras> {
-    config.attention.qkv_bias = !layers_with(keys, "attn_q.bias", config.layers).is_empty();
+fn complete_gguf(keys: &Keys<'_>, config: &mut ModelConfig) -> Result<()> {
+    config.attention.qkv_bias = !layers_with(keys, "attn_q.bias", config.layers.len()).is_empty();
     if let AttentionKind::Grouped(grouped) = &mut config.attention.kind {
-        grouped.norms = !layers_with(keys, "attn_q_norm.weight", config.layers).is_empty();
+        grouped.norms = !layers_with(keys, "attn_q_norm.weight", config.layers.len()).is_empty();
     }
-    Ok(Extras::default())
+    Ok(())
 }

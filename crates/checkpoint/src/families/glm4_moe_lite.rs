@@ -3,9 +3,8 @@
 use serde_json::{Value, json};
 
 use super::{Family, Result, deepseek_v2, deepseek_v3};
-use crate::LATENT_NORM_EPS;
-use crate::directory_parts::Parts;
 use crate::json_file::JsonFile;
+use crate::{LATENT_NORM_EPS, LayerMlp, ModelConfig};
 
 pub(super) const FAMILY: Family =
     Family { name: "glm4_moe_lite", aliases: &["Glm4MoeLiteForCausalLM"], defaults, read, ..Family::BASE };
@@ -20,26 +19,29 @@ fn defaults() -> Value {
     })
 }
 
-fn read(json: &JsonFile) -> Result<Parts> {
+fn read(json: &JsonFile) -> Result<ModelConfig> {
     listed_experts(json).map(with_own_latent_eps)
 }
 
 /// GLM's latents have the epsilon of its other norms, as in vLLM, SGLang and Z.ai's code for later models. transformers 5.27 has
 /// DeepSeek's constant.
-pub(super) fn with_own_latent_eps(mut parts: Parts) -> Parts {
-    parts.extras.latent_norm_eps = Some(parts.norm.eps).filter(|eps| *eps != LATENT_NORM_EPS);
-    parts
+pub(super) fn with_own_latent_eps(mut config: ModelConfig) -> ModelConfig {
+    config.attention.latent_norm_eps = Some(config.norm.eps).filter(|eps| *eps != LATENT_NORM_EPS);
+    config
 }
 
 /// DeepSeek-V3 with `mlp_layer_types`.
-pub(super) fn listed_experts(json: &JsonFile) -> Result<Parts> {
-    let mut parts = deepseek_v2::latent_model(json, json.flag("rope_interleave", true)?, deepseek_v3::experts)?;
-    let (Some(types), Some(experts)) = (json.get("mlp_layer_types"), &mut parts.experts) else { return Ok(parts) };
-    let known = |types: &&Vec<Value>| types.len() == parts.layers && types.iter().all(|kind| kind == "dense" || kind == "sparse");
+pub(super) fn listed_experts(json: &JsonFile) -> Result<ModelConfig> {
+    let mut config = deepseek_v2::latent_model(json, json.flag("rope_interleave", true)?, deepseek_v3::experts)?;
+    let (Some(types), Some(experts)) = (json.get("mlp_layer_types"), &mut config.experts) else { return Ok(config) };
+    let known =
+        |types: &&Vec<Value>| types.len() == config.layers.len() && types.iter().all(|kind| kind == "dense" || kind == "sparse");
     let Some(types) = types.as_array().filter(known) else {
         return json.wrong("mlp_layer_types", "is not dense or sparse for each layer");
     };
     experts.first_layer = types.iter().take_while(|kind| *kind == "dense").count();
-    parts.extras.dense_layers = (experts.first_layer..parts.layers).filter(|&layer| types[layer] == "dense").collect();
-    Ok(parts)
+    for (layer, kind) in config.layers.iter_mut().zip(types) {
+        layer.mlp = if kind == "dense" { LayerMlp::Dense } else { LayerMlp::Experts };
+    }
+    Ok(config)
 }

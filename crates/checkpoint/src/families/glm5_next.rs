@@ -4,12 +4,14 @@
 use serde_json::{Value, json};
 
 use super::{Family, Result, glm_moe_dsa, glm4_moe_lite};
-use crate::directory_parts::{Parts, bounded, indexed_as_full, layers_of_type, numbers, pooled_budget};
-use crate::extras::CONV_TAPS_MAX;
+use crate::directory_parts::{bounded, indexed_as_full, layers_of_type, numbers, pooled_budget};
 use crate::json_file::JsonFile;
 use crate::names::Renames;
+use crate::recurrent::CONV_TAPS_MAX;
 use crate::weights::Slot;
-use crate::{Activation, CheckpointError, DeltaNet, Extras, HEAD_DIM_MAX, HEADS_MAX, Indexing, Streams};
+use crate::{
+    Activation, CheckpointError, DeltaNet, HEAD_DIM_MAX, HEADS_MAX, Indexing, LayerMixer, ModelConfig, StateShape, Streams,
+};
 
 pub(super) const FAMILY: Family = Family {
     name: "glm5_next_text",
@@ -46,29 +48,36 @@ fn defaults() -> Value {
     })
 }
 
-fn read(json: &JsonFile) -> Result<Parts> {
+fn read(json: &JsonFile) -> Result<ModelConfig> {
     let json = &with_current_names(json)?;
     refuse_variants(json)?;
-    let mut parts = glm4_moe_lite::with_own_latent_eps(glm4_moe_lite::listed_experts(&as_deepseek(json))?);
-    parts.attention.qkv_bias = json.is_true("attention_bias")?;
-    parts.attention.output_bias = parts.attention.qkv_bias;
+    let mut config = glm4_moe_lite::with_own_latent_eps(glm4_moe_lite::listed_experts(&as_deepseek(json))?);
+    config.attention.qkv_bias = json.is_true("attention_bias")?;
+    config.attention.output_bias = config.attention.qkv_bias;
     let number = |field: &str| json.need(field, json.number(field)?);
-    let net = delta_net(json, parts.layers)?;
-    let extras = Extras {
-        activation: Activation::ClampedSilu { limit: number("swiglu_limit")? },
-        no_rope_layers: (0..parts.layers).collect(),
-        indexing: Some(indexing(json, parts.layers, &net.layers)?),
-        streams: Some(Streams {
-            count: json.needed("hc_mult")?,
-            iterations: json.needed("hc_sinkhorn_iters")?,
-            eps: number("hc_eps")?,
-        }),
-        mean_of_streams: true,
-        decay_lower_bound: lower_bound(json)?,
-        delta_net: Some(net).filter(|net| !net.layers.is_empty()),
-        ..parts.extras
-    };
-    Ok(Parts { extras, ..parts })
+    let recurrent = recurrent_layers(json, config.layers.len())?;
+    let net = delta_net(json)?;
+    config.mlp.activation = Activation::ClampedSilu { limit: number("swiglu_limit")? };
+    config.attention.indexing = Some(indexing(json)?);
+    config.streams =
+        Some(Streams { count: json.needed("hc_mult")?, iterations: json.needed("hc_sinkhorn_iters")?, eps: number("hc_eps")? });
+    config.mean_of_streams = true;
+    config.decay_lower_bound = lower_bound(json)?;
+
+    let shared = glm_moe_dsa::shared_layers(json, config.layers.len())?;
+    for (index, layer) in config.layers.iter_mut().enumerate() {
+        layer.rotary = false;
+        if recurrent.contains(&index) {
+            layer.mixer = LayerMixer::DeltaNet(net);
+        } else {
+            layer.shares_indexer = shared.contains(&index);
+        }
+    }
+    let first_attention = config.layers.iter().position(|layer| layer.mixer == LayerMixer::Attention);
+    if let Some(first) = first_attention.filter(|first| config.layers[*first].shares_indexer) {
+        return json.wrong("indexer_types", &format!("layer {first} has no earlier indexer to share"));
+    }
+    Ok(config)
 }
 
 /// As in transformers, the older names win.
@@ -115,26 +124,22 @@ fn as_deepseek(json: &JsonFile) -> JsonFile {
     others.iter().fold(json.clone(), |json, field| json.without(field)).with_defaults(json!({"rope_interleave": false}))
 }
 
-fn delta_net(json: &JsonFile, layers: usize) -> Result<DeltaNet> {
+fn recurrent_layers(json: &JsonFile, layers: usize) -> Result<Vec<usize>> {
     let layers = layers_of_type(json, layers, "linear_attention", ATTENTION_PERIOD)?;
     if let (Some(linear), None) = (json.object("linear_attn_config")?, json.get("layer_types"))
         && numbers(&linear, "kda_layers")?.is_some_and(|listed| listed != layers)
     {
         return linear.wrong("kda_layers", "differs from the default layers; list them in layer_types");
     }
+    Ok(layers)
+}
+
+fn delta_net(json: &JsonFile) -> Result<DeltaNet> {
     let heads = bounded(json, "linear_num_heads", HEADS_MAX)?;
     let dim = bounded(json, "linear_head_dim", HEAD_DIM_MAX)?;
-    Ok(DeltaNet {
-        layers,
-        key_heads: heads,
-        value_heads: heads,
-        key_dim: dim,
-        value_dim: dim,
-        conv_taps: bounded(json, "linear_conv_kernel_dim", CONV_TAPS_MAX)?,
-        sigmoid_gate: true,
-        kimi: true,
-        ..DeltaNet::GATED
-    })
+    let conv_taps = bounded(json, "linear_conv_kernel_dim", CONV_TAPS_MAX)?;
+    let shape = StateShape { key_heads: heads, value_heads: heads, key_dim: dim, value_dim: dim, conv_taps, tiled: false };
+    Ok(DeltaNet { shape, sigmoid_gate: true, kimi: true })
 }
 
 fn lower_bound(json: &JsonFile) -> Result<Option<f64>> {
@@ -146,19 +151,14 @@ fn lower_bound(json: &JsonFile) -> Result<Option<f64>> {
     }
 }
 
-fn indexing(json: &JsonFile, layers: usize, recurrent: &[usize]) -> Result<Indexing> {
+fn indexing(json: &JsonFile) -> Result<Indexing> {
     let (top_k, pool) = pooled_budget(json, "index_topk", "index_kpool")?;
     // Without the unfinished group, a sequence's first tokens would attend to nothing.
     if pool > 1 {
         json.only_flag("index_kpool_always_select_tail", true)?;
     }
-    let mut shared_layers = glm_moe_dsa::shared_layers(json, layers)?;
-    shared_layers.retain(|layer| !recurrent.contains(layer));
-    if let Some(first) = (0..layers).find(|layer| !recurrent.contains(layer)).filter(|first| shared_layers.contains(first)) {
-        return json.wrong("indexer_types", &format!("layer {first} has no earlier indexer to share"));
-    }
     let heads = json.needed("index_n_heads")?;
-    Ok(Indexing { top_k, heads, head_dim: json.needed("index_head_dim")?, pairs: false, shared_layers, pool: Some(pool) })
+    Ok(Indexing { top_k, heads, head_dim: json.needed("index_head_dim")?, pairs: false, pool: Some(pool) })
 }
 
 fn canonical(name: String, slot: Slot) -> (String, Slot) {

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::{Family, Result, deepseek_v32, glm4_moe_lite};
-use crate::directory_parts::Parts;
+use crate::ModelConfig;
 use crate::json_file::JsonFile;
 
 pub(super) const FAMILY: Family =
@@ -19,7 +19,7 @@ fn defaults() -> Value {
     })
 }
 
-fn read(json: &JsonFile) -> Result<Parts> {
+fn read(json: &JsonFile) -> Result<ModelConfig> {
     // As in transformers, this other name wins.
     let renamed =
         json.get("num_experts").map(|count| json.without("n_routed_experts").with_defaults(json!({"n_routed_experts": count})));

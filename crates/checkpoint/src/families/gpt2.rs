@@ -1,11 +1,11 @@
 //! GPT-2: learned positions, LayerNorm, GELU, and biases everywhere.
 
 use super::{Family, GgufFamily, InGguf, Result, RopeExtent};
-use crate::directory_parts::{Heads, Parts, layers, refuse_attention_options};
+use crate::directory_parts::{Heads, layers, refuse_attention_options};
 use crate::json_file::JsonFile;
 use crate::names::{Renames, translated, transposed};
 use crate::weights::Slot;
-use crate::{Attention, AttentionKind, Extras, Grouped, Mlp, MlpKind, Norm, NormKind, Positions};
+use crate::{Attention, AttentionKind, Grouped, Mlp, MlpKind, ModelConfig, Norm, NormKind, Positions};
 
 pub(super) const FAMILY: Family = Family {
     name: "gpt2",
@@ -35,7 +35,7 @@ const PARTS: &Renames = &[
     ("mlp.c_proj", "mlp.down_proj"),
 ];
 
-fn read(json: &JsonFile) -> Result<Parts> {
+fn read(json: &JsonFile) -> Result<ModelConfig> {
     refuse_attention_options(json)?;
     for (field, normal) in
         [("scale_attn_weights", true), ("scale_attn_by_inverse_layer_idx", false), ("add_cross_attention", false)]
@@ -48,24 +48,14 @@ fn read(json: &JsonFile) -> Result<Parts> {
         return json.wrong("n_head", "does not divide n_embd");
     }
     let head_dim = hidden_size / heads;
-    let attention = Attention {
-        heads,
-        kind: AttentionKind::Grouped(Grouped { kv_heads: heads, head_dim, joined: true, norms: false }),
-        qkv_bias: true,
-        output_bias: true,
-        scale: (head_dim as f64).powf(-0.5),
-        windows: vec![None; layers],
-    };
-    Ok(Parts {
-        hidden_size,
-        layers,
+    let kind = AttentionKind::Grouped(Grouped { kv_heads: heads, head_dim, joined: true, norms: false });
+    let attention = Attention { qkv_bias: true, output_bias: true, ..Attention::new(heads, kind) };
+    let mlp = Mlp::new(json.count("n_inner")?.unwrap_or(hidden_size.saturating_mul(4)), MlpKind::Gelu);
+    Ok(ModelConfig {
         max_positions: json.needed("n_positions")?,
-        norm: Norm { kind: NormKind::Layer, eps: json.number("layer_norm_epsilon")?.unwrap_or(1e-5) },
+        norm: Norm::new(NormKind::Layer, json.number("layer_norm_epsilon")?.unwrap_or(1e-5)),
         positions: Positions::Learned,
-        attention,
-        mlp: Mlp { width: json.count("n_inner")?.unwrap_or(hidden_size.saturating_mul(4)), kind: MlpKind::Gelu },
-        experts: None,
-        extras: Extras::default(),
+        ..ModelConfig::dense(hidden_size, layers, attention, mlp)
     })
 }
 

@@ -3,12 +3,12 @@
 use serde_json::{Value, json};
 
 use super::{Family, GgufFamily, InGguf, Result, Stacked};
-use crate::directory_parts::{Heads, Parts, layer_windows, refuse_options, top_k};
+use crate::directory_parts::{Heads, layer_windows, refuse_options, top_k};
 use crate::directory_rope::{RopeRules, rope_object};
 use crate::gguf_model::Keys;
 use crate::gguf_parts;
 use crate::json_file::JsonFile;
-use crate::{Activation, Extras, GateUp, ModelConfig};
+use crate::{Activation, GateUp, MlpBiases, ModelConfig};
 
 pub(super) const FAMILY: Family = Family {
     name: "gpt_oss",
@@ -41,7 +41,7 @@ fn defaults() -> Value {
     })
 }
 
-fn read(json: &JsonFile) -> Result<Parts> {
+fn read(json: &JsonFile) -> Result<ModelConfig> {
     refuse_options(json, &["attention_bias", "sliding_window", "swiglu_limit"])?;
     let yarn = json!({"rope_type": "yarn", "factor": 32.0, "truncate": false, "original_max_position_embeddings": 4096});
     let json = &match rope_object(json)? {
@@ -49,21 +49,24 @@ fn read(json: &JsonFile) -> Result<Parts> {
         None => json.without("rope_parameters").with_defaults(json!({"rope_parameters": yarn})),
     };
     let heads = Heads::with_attention_bias(json)?;
-    let mut parts = heads.parts(json, RopeRules { theta: 150_000.0, ..RopeRules::LLAMA })?;
-    parts.attention.windows = layer_windows(json, parts.layers, 2)?;
+    let mut config = heads.config(json, RopeRules { theta: 150_000.0, ..RopeRules::LLAMA })?;
+    config.set_windows(layer_windows(json, config.layers.len(), 2)?);
     // A softmax over the chosen logits equals the renormalised softmax over all.
-    parts.experts = Some(top_k(json, 128, "intermediate_size")?);
+    config.add_experts(top_k(json, 128, "intermediate_size")?);
     let (alpha, limit) =
         (json.number("swiglu_alpha")?.unwrap_or(SWIGLU_ALPHA), json.number("swiglu_limit")?.unwrap_or(SWIGLU_LIMIT));
-    let extras = &mut parts.extras;
-    (extras.activation, extras.gate_up) = (Activation::Clamped { alpha, limit }, GateUp::Interleaved);
-    (extras.attention_sinks, extras.mlp_bias) = (true, true);
-    Ok(parts)
+    config.mlp.activation = Activation::Clamped { alpha, limit };
+    config.mlp.gate_up = GateUp::Interleaved;
+    config.attention.sinks = true;
+    config.mlp.biases = MlpBiases::All;
+    Ok(config)
 }
 
 /// The converter splits the interleaved gate and up rows.
-fn complete_gguf(keys: &Keys<'_>, config: &mut ModelConfig) -> Result<Extras> {
+fn complete_gguf(keys: &Keys<'_>, config: &mut ModelConfig) -> Result<()> {
     gguf_parts::apply_window_pattern(keys, config, 2)?;
-    let activation = Activation::Clamped { alpha: SWIGLU_ALPHA, limit: SWIGLU_LIMIT };
-    Ok(Extras { activation, attention_sinks: true, mlp_bias: true, ..Extras::default() })
+    config.mlp.activation = Activation::Clamped { alpha: SWIGLU_ALPHA, limit: SWIGLU_LIMIT };
+    config.attention.sinks = true;
+    config.mlp.biases = MlpBiases::All;
+    Ok(())
 }

@@ -3,11 +3,11 @@
 use serde_json::{Value, json};
 
 use super::{Family, GgufFamily, InGguf, Result};
-use crate::directory_parts::{Heads, Parts, refuse_options};
+use crate::ModelConfig;
+use crate::directory_parts::{Heads, refuse_options};
 use crate::directory_rope::RopeRules;
 use crate::gguf_model::Keys;
 use crate::json_file::JsonFile;
-use crate::{Extras, ModelConfig};
 
 pub(super) const FAMILY: Family =
     Family { name: "granite", aliases: &["GraniteForCausalLM"], defaults, read, gguf: InGguf::Read(GGUF), ..Family::BASE };
@@ -22,34 +22,34 @@ fn defaults() -> Value {
     })
 }
 
-pub(super) fn read(json: &JsonFile) -> Result<Parts> {
+pub(super) fn read(json: &JsonFile) -> Result<ModelConfig> {
     refuse_options(json, &["attention_bias"])?;
-    let mut parts = Heads::with_attention_bias(json)?.parts(json, RopeRules::LLAMA)?;
-    parts.attention.scale = match json.number("attention_multiplier")?.unwrap_or(1.0) {
+    let mut config = Heads::with_attention_bias(json)?.config(json, RopeRules::LLAMA)?;
+    config.attention.scale = match json.number("attention_multiplier")?.unwrap_or(1.0) {
         scale if scale > 0.0 => scale,
         _ => return json.wrong("attention_multiplier", "is not a number above 0"),
     };
-    parts.extras.embedding_scale = json.number("embedding_multiplier")?;
-    parts.extras.residual_scale = json.number("residual_multiplier")?;
-    parts.extras.logit_scale = json.number("logits_scaling")?.map(f64::recip);
-    Ok(parts)
+    config.embedding_scale = json.number("embedding_multiplier")?;
+    config.residual_scale = json.number("residual_multiplier")?;
+    config.logit_scale = json.number("logits_scaling")?.map(f64::recip);
+    Ok(config)
 }
 
-fn complete_gguf(keys: &Keys<'_>, config: &mut ModelConfig) -> Result<Extras> {
+fn complete_gguf(keys: &Keys<'_>, config: &mut ModelConfig) -> Result<()> {
     let scale = |key: &str| keys.float(key).map(|found| found.filter(|&scale| scale != 0.0));
     match scale("attention.scale")? {
         Some(own) if own.is_finite() && own > 0.0 => config.attention.scale = own,
         Some(wrong) => return Err(keys.unsupported("attention.scale", wrong)),
         None => {}
     }
+    config.embedding_scale = scale("embedding_scale")?;
+    config.residual_scale = scale("residual_scale")?;
+    config.logit_scale = scale("logit_scale")?.map(f64::recip);
+
     // In Granite's files, this key turns RoPE on and off.
     let has_rope = keys.flag("rope.scaling.finetuned")?.unwrap_or(true);
-
-    Ok(Extras {
-        embedding_scale: scale("embedding_scale")?,
-        residual_scale: scale("residual_scale")?,
-        logit_scale: scale("logit_scale")?.map(f64::recip),
-        no_rope_layers: (0..config.layers).filter(|_| !has_rope).collect(),
-        ..Extras::default()
-    })
+    for layer in &mut config.layers {
+        layer.rotary = has_rope;
+    }
+    Ok(())
 }

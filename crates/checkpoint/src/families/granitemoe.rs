@@ -3,10 +3,10 @@
 use serde_json::{Value, json};
 
 use super::{Family, GgufFamily, InGguf, Result, granite, granitemoehybrid};
-use crate::directory_parts::{Parts, top_k};
+use crate::directory_parts::top_k;
 use crate::gguf_model::Keys;
 use crate::json_file::JsonFile;
-use crate::{Experts, GateUp, gguf_parts};
+use crate::{Experts, GateUp, ModelConfig, gguf_parts};
 
 pub(super) const FAMILY: Family = Family {
     name: "granitemoe",
@@ -23,11 +23,11 @@ fn defaults() -> Value {
     defaults
 }
 
-fn read(json: &JsonFile) -> Result<Parts> {
-    let mut parts = granite::read(json)?;
-    parts.experts = Some(top_k(json, 8, "intermediate_size")?);
-    parts.extras.gate_up = GateUp::Concatenated;
-    Ok(parts)
+fn read(json: &JsonFile) -> Result<ModelConfig> {
+    let mut config = granite::read(json)?;
+    config.add_experts(top_k(json, 8, "intermediate_size")?);
+    config.mlp.gate_up = GateUp::Concatenated;
+    Ok(config)
 }
 
 fn gguf_experts(keys: &Keys<'_>) -> Result<Experts> {

@@ -3,13 +3,13 @@
 use serde_json::{Value, json};
 
 use super::{Family, InGguf, Result, Stacked, granite, nemotron_h};
-use crate::directory_parts::{Parts, top_k};
-use crate::extras::{CONV_TAPS_MAX, LayerParts, Mamba2, MixerPart, MlpBiases, MlpPart};
+use crate::directory_parts::top_k;
 use crate::json_file::JsonFile;
 use crate::names::Renames;
 use crate::parts::count;
+use crate::recurrent::CONV_TAPS_MAX;
 use crate::weights::Slot;
-use crate::{CheckpointError, Experts, Extras, GateUp, HEAD_DIM_MAX, HEADS_MAX, INTERMEDIATE_MAX};
+use crate::{CheckpointError, Experts, GateUp, HEAD_DIM_MAX, HEADS_MAX, INTERMEDIATE_MAX, LayerMixer, Mamba2, ModelConfig};
 
 pub(super) const FAMILY: Family = Family {
     name: "granitemoehybrid",
@@ -42,37 +42,39 @@ fn defaults() -> Value {
     })
 }
 
-fn read(json: &JsonFile) -> Result<Parts> {
+fn read(json: &JsonFile) -> Result<ModelConfig> {
     json.only("normalization_function", &["rmsnorm"])?;
     json.only("position_embedding_type", &["rope", "nope"])?;
-    let mut parts = granite::read(json)?;
+    let mut config = granite::read(json)?;
     let (has_rope, shared_width) =
         (json.text("position_embedding_type")? == Some("rope"), json.needed("shared_intermediate_size")?);
-    let mlp = if json.count("num_local_experts")?.unwrap_or(0) > 0 { MlpPart::Experts } else { MlpPart::Dense };
-    if mlp == MlpPart::Experts {
-        parts.experts = Some(Experts { shared_width, ..top_k(json, 8, "intermediate_size")? });
+    if json.count("num_local_experts")?.unwrap_or(0) > 0 {
+        config.add_experts(Experts { shared_width, ..top_k(json, 8, "intermediate_size")? });
     } else {
         count(&json.path, "shared_intermediate_size", shared_width, INTERMEDIATE_MAX)?;
-        parts.mlp.width = shared_width;
+        config.mlp.width = shared_width;
     }
-    let layer = |mixer| LayerParts { mixer, rotary: has_rope && mixer == MixerPart::Attention, mlp };
-    let layers: Vec<LayerParts> = mixers(json, parts.layers)?.into_iter().map(layer).collect();
-    let Extras { delta_net, no_rope_layers, .. } = Extras::of_layers(&layers, MlpBiases::None);
-    parts.extras = Extras { delta_net, no_rope_layers, gate_up: GateUp::Concatenated, ..parts.extras };
-    Ok(parts)
+    config.mlp.gate_up = GateUp::Concatenated;
+
+    let mixers = mixers(json, config.layers.len())?;
+    for (layer, mixer) in config.layers.iter_mut().zip(mixers) {
+        layer.mixer = mixer;
+        layer.rotary = has_rope && mixer == LayerMixer::Attention;
+    }
+    Ok(config)
 }
 
 /// Without a list, all are Mamba-2.
-fn mixers(json: &JsonFile, layers: usize) -> Result<Vec<MixerPart>> {
+fn mixers(json: &JsonFile, layers: usize) -> Result<Vec<LayerMixer>> {
     let Some(field) = ["layers_block_type", "layer_types"].into_iter().find(|field| json.get(field).is_some()) else {
-        return Ok(vec![MixerPart::Mamba2(mamba(json)?); layers]);
+        return Ok(vec![LayerMixer::Mamba2(mamba(json)?); layers]);
     };
     let Some(types) = json.get(field).and_then(Value::as_array).filter(|types| types.len() == layers) else {
         return json.wrong(field, "is not a type for each layer");
     };
     let mixer = |kind: &Value| match kind.as_str() {
-        Some("mamba" | "linear_attention") => mamba(json).map(MixerPart::Mamba2),
-        Some("attention" | "full_attention") => Ok(MixerPart::Attention),
+        Some("mamba" | "linear_attention") => mamba(json).map(LayerMixer::Mamba2),
+        Some("attention" | "full_attention") => Ok(LayerMixer::Attention),
         _ => Err(CheckpointError::unsupported(&json.path, field, kind)),
     };
     types.iter().map(mixer).collect()

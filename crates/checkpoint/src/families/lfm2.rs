@@ -3,14 +3,14 @@
 use serde_json::{Value, json};
 
 use super::{Family, GgufFamily, InGguf, Result};
-use crate::directory_parts::{Heads, Parts, layers_of_type, numbers, positive_count, refuse_options};
+use crate::directory_parts::{Heads, layers_of_type, numbers, positive_count, refuse_options};
 use crate::directory_rope::RopeRules;
 use crate::gguf_model::Keys;
 use crate::gguf_parts::{has_tensor, layers_with};
 use crate::json_file::JsonFile;
 use crate::names::Renames;
 use crate::weights::Slot;
-use crate::{Extras, ModelConfig, ShortConv};
+use crate::{LayerMixer, ModelConfig, ShortConv};
 
 pub(super) const FAMILY: Family = Family {
     name: "lfm2",
@@ -54,28 +54,30 @@ fn defaults() -> Value {
     })
 }
 
-fn read(json: &JsonFile) -> Result<Parts> {
+fn read(json: &JsonFile) -> Result<ModelConfig> {
     refuse_options(json, &[])?;
-    let mut parts = mixers(json)?;
-    parts.mlp.width = mlp_width(json)?;
-    Ok(parts)
+    let mut config = mixers(json)?;
+    config.mlp.width = mlp_width(json)?;
+    Ok(config)
 }
 
 /// A model whose MLPs have `intermediate_size` channels.
-pub(super) fn mixers(json: &JsonFile) -> Result<Parts> {
+pub(super) fn mixers(json: &JsonFile) -> Result<ModelConfig> {
     ["block_use_swiglu", "use_pos_enc"].into_iter().try_for_each(|field| json.only_flag(field, true))?;
-    let mut parts = Heads { norms: true, ..Heads::PLAIN }.parts(json, RopeRules { theta: 1e6, ..RopeRules::LLAMA })?;
-    parts.norm.eps = match json.number("norm_eps")?.unwrap_or(1e-5) {
+    let mut config = Heads { norms: true, ..Heads::PLAIN }.config(json, RopeRules { theta: 1e6, ..RopeRules::LLAMA })?;
+    config.norm.eps = match json.number("norm_eps")?.unwrap_or(1e-5) {
         eps if eps > 0.0 && eps < 1.0 => eps,
         eps => return json.wrong("norm_eps", &format!("{eps} is not between 0 and 1")),
     };
     let layers = match (json.get("layer_types"), numbers(json, "full_attn_idxs")?) {
-        (None, Some(attention)) => (0..parts.layers).filter(|layer| !attention.contains(layer)).collect(),
-        _ => layers_of_type(json, parts.layers, "conv", 1)?,
+        (None, Some(attention)) => (0..config.layers.len()).filter(|layer| !attention.contains(layer)).collect(),
+        _ => layers_of_type(json, config.layers.len(), "conv", 1)?,
     };
-    let conv = ShortConv { layers, taps: json.count("conv_L_cache")?.unwrap_or(3), bias: json.is_true("conv_bias")? };
-    parts.extras.short_conv = Some(conv).filter(|conv| !conv.layers.is_empty());
-    Ok(parts)
+    let conv = ShortConv { taps: json.count("conv_L_cache")?.unwrap_or(3), bias: json.is_true("conv_bias")? };
+    for index in layers {
+        config.layers[index].mixer = LayerMixer::ShortConv(conv);
+    }
+    Ok(config)
 }
 
 /// The config may give it as Meta's first Llama did: before it is shrunk by a third, multiplied and rounded up.
@@ -100,11 +102,10 @@ fn canonical(name: String, slot: Slot) -> (String, Slot) {
     (name, slot)
 }
 
-fn complete_gguf(keys: &Keys<'_>, config: &mut ModelConfig) -> Result<Extras> {
-    let conv = ShortConv {
-        layers: layers_with(keys, "shortconv.conv.weight", config.layers),
-        taps: keys.needed("shortconv.l_cache")?,
-        bias: has_tensor(keys, "shortconv.conv.bias"),
-    };
-    Ok(Extras { short_conv: Some(conv).filter(|conv| !conv.layers.is_empty()), ..Extras::default() })
+fn complete_gguf(keys: &Keys<'_>, config: &mut ModelConfig) -> Result<()> {
+    let conv = ShortConv { taps: keys.needed("shortconv.l_cache")?, bias: has_tensor(keys, "shortconv.conv.bias") };
+    for index in layers_with(keys, "shortconv.conv.weight", config.layers.len()) {
+        config.layers[index].mixer = LayerMixer::ShortConv(conv);
+    }
+    Ok(())
 }

@@ -3,10 +3,10 @@
 use serde_json::{Value, json};
 
 use super::{Family, GgufFamily, InGguf, Result, lfm2};
-use crate::directory_parts::{Parts, refuse_options, top_k};
+use crate::directory_parts::{refuse_options, top_k};
 use crate::gguf_parts;
 use crate::json_file::JsonFile;
-use crate::{Experts, Router, Score};
+use crate::{Experts, ModelConfig, Router, Score};
 
 pub(super) const FAMILY: Family = Family {
     name: "lfm2_moe",
@@ -25,7 +25,7 @@ fn defaults() -> Value {
     })
 }
 
-fn read(json: &JsonFile) -> Result<Parts> {
+fn read(json: &JsonFile) -> Result<ModelConfig> {
     refuse_options(json, &["routed_scaling_factor", "norm_topk_prob"])?;
     json.need("layer_types", json.get("layer_types"))?;
     let router = Router {
@@ -36,5 +36,9 @@ fn read(json: &JsonFile) -> Result<Parts> {
         scale: json.number("routed_scaling_factor")?.unwrap_or(1.0),
     };
     let first_layer = json.count("num_dense_layers")?.unwrap_or(2);
-    Ok(Parts { experts: Some(Experts { router, first_layer, ..top_k(json, 32, "moe_intermediate_size")? }), ..lfm2::mixers(json)? })
+    let experts = Experts { router, first_layer, ..top_k(json, 32, "moe_intermediate_size")? };
+
+    let mut config = lfm2::mixers(json)?;
+    config.add_experts(experts);
+    Ok(config)
 }

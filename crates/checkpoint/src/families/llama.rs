@@ -3,10 +3,10 @@
 use serde_json::{Value, json};
 
 use super::{Family, GgufFamily, InGguf, Result};
-use crate::CheckpointError;
-use crate::directory_parts::{Heads, Parts, refuse_attention_options};
+use crate::directory_parts::{Heads, refuse_attention_options};
 use crate::directory_rope::RopeRules;
 use crate::json_file::JsonFile;
+use crate::{CheckpointError, ModelConfig};
 
 pub(super) const FAMILY: Family = Family {
     name: "llama",
@@ -25,11 +25,11 @@ fn defaults() -> Value {
     })
 }
 
-fn read(json: &JsonFile) -> Result<Parts> {
+fn read(json: &JsonFile) -> Result<ModelConfig> {
     refuse_attention_options(json)?;
-    let parts = Heads::with_attention_bias(json)?.parts(json, RopeRules::LLAMA)?;
+    let config = Heads::with_attention_bias(json)?.config(json, RopeRules::LLAMA)?;
     match json.count("sliding_window")? {
         Some(window) => Err(CheckpointError::unsupported(&json.path, "sliding_window", window)),
-        None => Ok(parts),
+        None => Ok(config),
     }
 }

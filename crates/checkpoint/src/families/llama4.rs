@@ -4,10 +4,10 @@
 use serde_json::{Value, json};
 
 use super::{Family, InGguf, Result, Stacked};
-use crate::directory_parts::{Heads, Parts, layers_of_type, no_rope_layers, numbers, positive_count, refuse_options, top_k};
+use crate::directory_parts::{Heads, layers_of_type, no_rope_layers, numbers, positive_count, refuse_options, top_k};
 use crate::directory_rope::RopeRules;
 use crate::json_file::JsonFile;
-use crate::{CheckpointError, Positions, QkNorm, QueryScale, Score};
+use crate::{CheckpointError, Experts, LayerMlp, ModelConfig, Positions, QkNorm, QueryScale, Score};
 
 pub(super) const FAMILY: Family = Family {
     name: "llama4_text",
@@ -29,35 +29,41 @@ fn defaults() -> Value {
     })
 }
 
-fn read(json: &JsonFile) -> Result<Parts> {
+fn read(json: &JsonFile) -> Result<ModelConfig> {
     refuse_options(json, &["attention_chunk_size", "use_qk_norm"])?;
     let heads = Heads { norms: json.flag("use_qk_norm", true)?, ..Heads::PLAIN };
-    let mut parts = heads.parts(json, RopeRules { theta: 500_000.0, ..RopeRules::LLAMA })?;
+    let mut config = heads.config(json, RopeRules { theta: 500_000.0, ..RopeRules::LLAMA })?;
     // transformers applies the norms after RoPE, which is the same only if RoPE keeps lengths.
     if heads.norms
-        && (parts.extras.rope_scale.is_some() || matches!(&parts.positions, Positions::Rotary(rope) if rope.turn_scale() != 1.0))
+        && (config.rope_scale.is_some() || matches!(&config.positions, Positions::Rotary(rope) if rope.turn_scale() != 1.0))
     {
         return Err(CheckpointError::unsupported(&json.path, "rope_scaling.rope_type", "yarn with use_qk_norm"));
     }
-    let (layers, no_rope) = (parts.layers, no_rope_layers(json, parts.layers)?);
+    let (layers, no_rope) = (config.layers.len(), no_rope_layers(json, config.layers.len())?);
     let chunked = match json.get("layer_types") {
         Some(_) => layers_of_type(json, layers, "chunked_attention", 1)?,
         None => (0..layers).filter(|layer| !no_rope.contains(layer)).collect(),
     };
     let chunk = json.count("attention_chunk_size")?;
-    parts.attention.windows = (0..layers).map(|layer| chunk.filter(|_| chunked.contains(&layer))).collect();
     let mut experts = top_k(json, 16, "intermediate_size")?;
-    (experts.router.score, experts.router.normalised, experts.shared_width) = (Score::Sigmoid, false, experts.width);
-    parts.experts = Some(experts);
-    parts.mlp.width = json.needed("intermediate_size_mlp")?;
-    let (step, listed) = (positive_count(json, "interleave_moe_layer_step", 1)?, numbers(json, "moe_layers")?);
-    let has_experts = |layer: &usize| listed.as_ref().map_or((layer + 1).is_multiple_of(step), |listed| listed.contains(layer));
-    let extras = &mut parts.extras;
-    extras.dense_layers = (0..layers).filter(|layer| !has_experts(layer)).collect();
-    extras.query_scale = query_scale(json)?;
-    (extras.no_rope_layers, extras.qk_norm) = (no_rope, QkNorm::Unweighted);
-    (extras.chunked_attention, extras.weighted_expert_input) = (true, true);
-    Ok(parts)
+    experts.router.score = Score::Sigmoid;
+    experts.router.normalised = false;
+    config.add_experts(Experts { shared_width: experts.width, weighted_input: true, ..experts });
+    config.mlp.width = json.needed("intermediate_size_mlp")?;
+
+    let step = positive_count(json, "interleave_moe_layer_step", 1)?;
+    let listed = numbers(json, "moe_layers")?;
+    for (index, layer) in config.layers.iter_mut().enumerate() {
+        let has_experts = listed.as_ref().map_or((index + 1).is_multiple_of(step), |listed| listed.contains(&index));
+        layer.mlp = if has_experts { LayerMlp::Experts } else { LayerMlp::Dense };
+        layer.window = chunk.filter(|_| chunked.contains(&index));
+        layer.rotary = !no_rope.contains(&index);
+    }
+
+    config.attention.query_scale = query_scale(json)?;
+    config.attention.qk_norm = QkNorm::Unweighted;
+    config.attention.chunked = true;
+    Ok(config)
 }
 
 fn query_scale(json: &JsonFile) -> Result<Option<QueryScale>> {

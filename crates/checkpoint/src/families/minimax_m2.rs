@@ -3,11 +3,11 @@
 use serde_json::{Value, json};
 
 use super::{Family, GgufFamily, InGguf, Result, RopeExtent};
-use crate::directory_parts::{Heads, Parts, numbers, positive_count, refuse_options, top_k};
+use crate::directory_parts::{Heads, numbers, positive_count, refuse_options, top_k};
 use crate::directory_rope::RopeRules;
 use crate::gguf_parts;
 use crate::json_file::JsonFile;
-use crate::{CheckpointError, Extras, QkNorm, Score};
+use crate::{CheckpointError, ModelConfig, QkNorm, Score};
 
 pub(super) const FAMILY: Family = Family {
     name: "minimax_m2",
@@ -19,7 +19,10 @@ pub(super) const FAMILY: Family = Family {
         heads: Heads { norms: true, ..Heads::PLAIN },
         rope: RopeExtent::Partial,
         experts: Some(gguf_parts::sigmoid_experts),
-        complete: |_, _| Ok(Extras { qk_norm: QkNorm::AcrossHeads, ..Extras::default() }),
+        complete: |_, config| {
+            config.attention.qk_norm = QkNorm::AcrossHeads;
+            Ok(())
+        },
         ..GgufFamily::BASE
     }),
     ..Family::BASE
@@ -33,7 +36,7 @@ fn defaults() -> Value {
     })
 }
 
-fn read(json: &JsonFile) -> Result<Parts> {
+fn read(json: &JsonFile) -> Result<ModelConfig> {
     refuse_options(json, &["use_qk_norm", "scoring_func"])?;
     json.only("scoring_func", &["sigmoid"])?;
     json.only("qk_norm_type", &["per_layer"])?;
@@ -46,10 +49,10 @@ fn read(json: &JsonFile) -> Result<Parts> {
     }
     let head_dim = positive_count(json, "head_dim", 128)?;
     let partial = Some(positive_count(json, "rotary_dim", head_dim)? as f64 / head_dim as f64);
-    let mut parts = Heads { norms: true, ..Heads::PLAIN }.parts(json, RopeRules { theta: 5e6, partial, ..RopeRules::LLAMA })?;
+    let mut config = Heads { norms: true, ..Heads::PLAIN }.config(json, RopeRules { theta: 5e6, partial, ..RopeRules::LLAMA })?;
     let mut experts = top_k(json, 256, "intermediate_size")?;
     (experts.router.score, experts.router.bias) = (Score::Sigmoid, true);
-    parts.experts = Some(experts);
-    parts.extras.qk_norm = QkNorm::AcrossHeads;
-    Ok(parts)
+    config.add_experts(experts);
+    config.attention.qk_norm = QkNorm::AcrossHeads;
+    Ok(config)
 }

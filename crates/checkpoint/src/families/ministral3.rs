@@ -3,13 +3,13 @@
 use serde_json::{Value, json};
 
 use super::{Family, GgufFamily, InGguf, Result};
-use crate::directory_parts::{Heads, Parts, positive_count, refuse_options, same_window};
+use crate::directory_parts::{Heads, positive_count, refuse_options, same_window};
 use crate::directory_rope::{RopeRules, rope_object};
 use crate::gguf_model::Keys;
 use crate::gguf_parts;
 use crate::json_file::JsonFile;
 use crate::parts::count;
-use crate::{Extras, ModelConfig, QueryScale};
+use crate::{ModelConfig, QueryScale};
 
 pub(super) const FAMILY: Family = Family {
     name: "ministral3",
@@ -32,12 +32,12 @@ fn defaults() -> Value {
     })
 }
 
-fn read(json: &JsonFile) -> Result<Parts> {
+fn read(json: &JsonFile) -> Result<ModelConfig> {
     refuse_options(json, &["sliding_window"])?;
-    let mut parts = Heads::PLAIN.parts(json, RopeRules { query_scale: true, ..RopeRules::LLAMA })?;
-    parts.attention.windows = same_window(json, parts.layers, json.count("sliding_window")?)?;
-    parts.extras.query_scale = query_scale(json, parts.max_positions)?;
-    Ok(parts)
+    let mut config = Heads::PLAIN.config(json, RopeRules { query_scale: true, ..RopeRules::LLAMA })?;
+    config.set_windows(same_window(json, config.layers.len(), json.count("sliding_window")?)?);
+    config.attention.query_scale = query_scale(json, config.max_positions)?;
+    Ok(config)
 }
 
 pub(super) fn query_scale(json: &JsonFile, max_positions: usize) -> Result<Option<QueryScale>> {
@@ -49,14 +49,15 @@ pub(super) fn query_scale(json: &JsonFile, max_positions: usize) -> Result<Optio
 }
 
 /// Mistral Small 3.1 has this architecture's name too, without YaRN or a query scale.
-fn complete_gguf(keys: &Keys<'_>, config: &mut ModelConfig) -> Result<Extras> {
+fn complete_gguf(keys: &Keys<'_>, config: &mut ModelConfig) -> Result<()> {
     gguf_parts::apply_mscale(keys, config, 1.0, |_| 1.0)?;
-    let Some(beta) = keys.float("attention.temperature_scale")?.filter(|&beta| beta != 0.0) else { return Ok(Extras::default()) };
+    let Some(beta) = keys.float("attention.temperature_scale")?.filter(|&beta| beta != 0.0) else { return Ok(()) };
     if !beta.is_finite() {
         return Err(keys.unsupported("attention.temperature_scale", beta));
     }
     let key = "rope.scaling.original_context_length";
     let period = keys.needed(key)?;
     count(keys.gguf.file, &keys.name(key), period, usize::MAX)?;
-    Ok(Extras { query_scale: Some(QueryScale { beta, period, offset: 0, with_rope: true }), ..Extras::default() })
+    config.attention.query_scale = Some(QueryScale { beta, period, offset: 0, with_rope: true });
+    Ok(())
 }

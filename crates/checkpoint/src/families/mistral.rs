@@ -3,7 +3,8 @@
 use serde_json::{Value, json};
 
 use super::{Family, Result};
-use crate::directory_parts::{Heads, Parts, refuse_attention_options, windows_by_type};
+use crate::ModelConfig;
+use crate::directory_parts::{Heads, refuse_attention_options, windows_by_type};
 use crate::directory_rope::RopeRules;
 use crate::json_file::JsonFile;
 
@@ -24,14 +25,15 @@ fn defaults() -> Value {
     })
 }
 
-fn read(json: &JsonFile) -> Result<Parts> {
+fn read(json: &JsonFile) -> Result<ModelConfig> {
     refuse_attention_options(json)?;
-    let mut parts = Heads::with_attention_bias(json)?.parts(json, RopeRules::LLAMA)?;
+    let mut config = Heads::with_attention_bias(json)?.config(json, RopeRules::LLAMA)?;
     // MistralConfig's default, which `null` turns off.
     let window = if json.has("sliding_window") { json.count("sliding_window")? } else { Some(4096) };
-    parts.attention.windows = match (json.get("layer_types"), window) {
-        (Some(Value::Array(_)), Some(window)) => windows_by_type(json, parts.layers, window, 1)?, // Ministral
-        _ => vec![window; parts.layers],
+    let windows = match (json.get("layer_types"), window) {
+        (Some(Value::Array(_)), Some(window)) => windows_by_type(json, config.layers.len(), window, 1)?, // Ministral
+        _ => vec![window; config.layers.len()],
     };
-    Ok(parts)
+    config.set_windows(windows);
+    Ok(config)
 }

@@ -3,9 +3,9 @@
 use serde_json::{Value, json};
 
 use super::{Family, InGguf, Result, deepseek_v2, ministral3};
-use crate::directory_parts::{Parts, expert_count, refuse_options};
+use crate::directory_parts::{expert_count, refuse_options};
 use crate::json_file::JsonFile;
-use crate::{CheckpointError, Experts, Router, Score};
+use crate::{CheckpointError, Experts, ModelConfig, Router, Score};
 
 pub(super) const FAMILY: Family = Family {
     name: "mistral4",
@@ -29,16 +29,16 @@ fn defaults() -> Value {
     })
 }
 
-fn read(json: &JsonFile) -> Result<Parts> {
+fn read(json: &JsonFile) -> Result<ModelConfig> {
     refuse_options(
         json,
         &["first_k_dense_replace", "n_shared_experts", "routed_scaling_factor", "norm_topk_prob", "rope_interleave"],
     )?;
-    let mut parts = deepseek_v2::latent_model(&with_deepseeks_rope(json)?, json.flag("rope_interleave", true)?, experts)?;
+    let mut config = deepseek_v2::latent_model(&with_deepseeks_rope(json)?, json.flag("rope_interleave", true)?, experts)?;
     // Mistral's own `params.json` has `apply_scale: false`, which vLLM and SGLang follow. transformers 5.27 sharpens the scores.
-    parts.attention.scale = (parts.attention.query_dim() as f64).powf(-0.5);
-    parts.extras.query_scale = ministral3::query_scale(json, parts.max_positions)?;
-    Ok(parts)
+    config.attention.scale = (config.attention.query_dim() as f64).powf(-0.5);
+    config.attention.query_scale = ministral3::query_scale(json, config.max_positions)?;
+    Ok(config)
 }
 
 /// Without the scale of queries, and without `partial_rotary_factor`, which repeats the share of `qk_rope_head_dim` in a head.

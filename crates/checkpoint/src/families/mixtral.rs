@@ -3,7 +3,8 @@
 use serde_json::{Value, json};
 
 use super::{Family, GgufFamily, InGguf, Result};
-use crate::directory_parts::{Heads, Parts, refuse_options, same_window, top_k};
+use crate::ModelConfig;
+use crate::directory_parts::{Heads, refuse_options, same_window, top_k};
 use crate::directory_rope::RopeRules;
 use crate::gguf_parts;
 use crate::json_file::JsonFile;
@@ -30,10 +31,10 @@ fn defaults() -> Value {
     })
 }
 
-fn read(json: &JsonFile) -> Result<Parts> {
+fn read(json: &JsonFile) -> Result<ModelConfig> {
     refuse_options(json, &["sliding_window"])?;
-    let mut parts = Heads::PLAIN.parts(json, RopeRules { theta: 1e6, ..RopeRules::LLAMA })?;
-    parts.attention.windows = same_window(json, parts.layers, json.count("sliding_window")?)?;
-    parts.experts = Some(top_k(json, 8, "intermediate_size")?);
-    Ok(parts)
+    let mut config = Heads::PLAIN.config(json, RopeRules { theta: 1e6, ..RopeRules::LLAMA })?;
+    config.set_windows(same_window(json, config.layers.len(), json.count("sliding_window")?)?);
+    config.add_experts(top_k(json, 8, "intermediate_size")?);
+    Ok(config)
 }

@@ -3,14 +3,13 @@
 use serde_json::{Value, json};
 
 use super::{Family, InGguf, Result, deepseek_v3};
-use crate::directory_parts::{Parts, expert_count, positive_count, refuse_options};
-use crate::extras::{LayerParts, Mamba2, MixerPart, MlpBiases, MlpPart};
+use crate::directory_parts::{expert_count, positive_count, refuse_options};
 use crate::json_file::JsonFile;
 use crate::parts::count;
 use crate::weights::Slot;
 use crate::{
-    Activation, Attention, AttentionKind, CheckpointError, Experts, Extras, GateUp, Grouped, LAYERS_MAX, Mlp, MlpKind, Norm,
-    NormKind, Positions, Rope, Scaling,
+    Activation, Attention, AttentionKind, CheckpointError, Experts, GateUp, Grouped, LAYERS_MAX, LayerConfig, LayerMixer, LayerMlp,
+    Mamba2, Mlp, MlpBiases, MlpKind, ModelConfig, Norm, NormKind,
 };
 
 pub(super) const FAMILY: Family = Family {
@@ -32,37 +31,37 @@ fn defaults() -> Value {
     })
 }
 
-fn read(json: &JsonFile) -> Result<Parts> {
+fn read(json: &JsonFile) -> Result<ModelConfig> {
     refuse_options(json, &["n_shared_experts", "routed_scaling_factor", "norm_topk_prob", "scoring_func", "topk_method"])?;
     json.only("mlp_hidden_act", &["relu2"])?;
     if json.get("block_configs").is_some() {
         return Err(CheckpointError::unsupported(&json.path, "block_configs", "settings of single layers"));
     }
     let layers = layers(json)?;
-    let has_experts = layers.iter().any(|layer| layer.mlp == MlpPart::Experts);
     let biases = if json.is_true("mlp_bias")? { MlpBiases::Dense } else { MlpBiases::None };
-    let extras = Extras {
+    let mlp = Mlp {
         activation: Activation::Relu2,
         gate_up: GateUp::UpOnly,
-        expert_latent: json.count("moe_latent_size")?.filter(|_| has_experts),
-        ..Extras::of_layers(&layers, biases)
+        biases,
+        ..Mlp::new(json.needed("intermediate_size")?, MlpKind::SwiGlu)
     };
-    Ok(Parts {
-        hidden_size: json.needed("hidden_size")?,
-        layers: layers.len(),
+    let latent_width = json.count("moe_latent_size")?;
+    let has_experts = layers.iter().any(LayerConfig::has_experts);
+    let experts = has_experts.then(|| experts(json)).transpose()?;
+
+    // No layer uses the base's RoPE. Published files have a `rope_theta`, which no implementation reads.
+    let base = ModelConfig::dense(json.needed("hidden_size")?, layers.len(), attention(json)?, mlp);
+    Ok(ModelConfig {
+        layers,
         max_positions: json.needed("max_position_embeddings")?,
         norm: norm(json)?,
-        // No layer uses it. Published files have a `rope_theta`, which no implementation reads.
-        positions: Positions::Rotary(Rope { theta: 1e4, scaling: Scaling::Plain }),
-        attention: attention(json, layers.len())?,
-        mlp: Mlp { width: json.needed("intermediate_size")?, kind: MlpKind::SwiGlu },
-        experts: has_experts.then(|| experts(json)).transpose()?,
-        extras,
+        experts: experts.map(|experts| Experts { latent_width, ..experts }),
+        ..base
     })
 }
 
 /// As in transformers, a list wins over the pattern, and both over `num_hidden_layers`.
-fn layers(json: &JsonFile) -> Result<Vec<LayerParts>> {
+fn layers(json: &JsonFile) -> Result<Vec<LayerConfig>> {
     let field = first_set(json, &["layer_types", "layers_block_type", "hybrid_override_pattern"]);
     let words: Vec<String> = match json.get(field) {
         Some(Value::String(pattern)) => pattern.chars().map(String::from).collect(),
@@ -72,16 +71,16 @@ fn layers(json: &JsonFile) -> Result<Vec<LayerParts>> {
     count(&json.path, field, words.len(), LAYERS_MAX)?;
     let layer = |word: &String| {
         let (mixer, mlp) = match word.as_str() {
-            "M" | "mamba" | "linear_attention" => (MixerPart::Mamba2(mamba(json)?), MlpPart::Absent),
-            "*" | "attention" | "full_attention" => (MixerPart::Attention, MlpPart::Absent),
-            "-" | "mlp" => (MixerPart::Absent, MlpPart::Dense),
-            "E" | "moe" => (MixerPart::Absent, MlpPart::Experts),
+            "M" | "mamba" | "linear_attention" => (LayerMixer::Mamba2(mamba(json)?), LayerMlp::Absent),
+            "*" | "attention" | "full_attention" => (LayerMixer::Attention, LayerMlp::Absent),
+            "-" | "mlp" => (LayerMixer::Absent, LayerMlp::Dense),
+            "E" | "moe" => (LayerMixer::Absent, LayerMlp::Experts),
             other => return Err(CheckpointError::unsupported(&json.path, field, other)),
         };
-        Ok(LayerParts { mixer, rotary: false, mlp })
+        Ok(LayerConfig { mixer, mlp, rotary: false, ..LayerConfig::PLAIN })
     };
     let layers = words.iter().map(layer).collect::<Result<Vec<_>>>()?;
-    match layers.iter().any(|layer| layer.mixer != MixerPart::Absent) {
+    match layers.iter().any(|layer| layer.mixer != LayerMixer::Absent) {
         true => Ok(layers),
         false => json.wrong(field, "has neither a Mamba nor an attention layer"),
     }
@@ -94,23 +93,16 @@ fn first_set<'a>(json: &JsonFile, fields: &[&'a str]) -> &'a str {
 
 fn norm(json: &JsonFile) -> Result<Norm> {
     match json.number("layer_norm_epsilon")?.unwrap_or(1e-5) {
-        eps if eps > 0.0 && eps < 1.0 => Ok(Norm { kind: NormKind::Rms, eps }),
+        eps if eps > 0.0 && eps < 1.0 => Ok(Norm::new(NormKind::Rms, eps)),
         eps => json.wrong("layer_norm_epsilon", &format!("{eps} is not between 0 and 1")),
     }
 }
 
-fn attention(json: &JsonFile, layers: usize) -> Result<Attention> {
+fn attention(json: &JsonFile) -> Result<Attention> {
     let heads = json.needed("num_attention_heads")?;
     let head_dim = json.count(first_set(json, &["head_dim", "attention_head_dim"]))?.unwrap_or(128);
     let kv_heads = json.count("num_key_value_heads")?.unwrap_or(heads);
-    Ok(Attention {
-        heads,
-        kind: AttentionKind::Grouped(Grouped { kv_heads, head_dim, joined: false, norms: false }),
-        qkv_bias: false,
-        output_bias: false,
-        scale: (head_dim as f64).powf(-0.5),
-        windows: vec![None; layers],
-    })
+    Ok(Attention::new(heads, AttentionKind::Grouped(Grouped { kv_heads, head_dim, joined: false, norms: false })))
 }
 
 fn mamba(json: &JsonFile) -> Result<Mamba2> {

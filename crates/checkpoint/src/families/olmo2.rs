@@ -3,10 +3,10 @@
 use serde_json::{Value, json};
 
 use super::{Family, InGguf, Result};
-use crate::QkNorm;
-use crate::directory_parts::{Heads, Parts, refuse_options, same_window};
+use crate::directory_parts::{Heads, refuse_options, same_window};
 use crate::directory_rope::RopeRules;
 use crate::json_file::JsonFile;
+use crate::{ModelConfig, QkNorm};
 
 pub(super) const FAMILY: Family =
     Family { name: "olmo2", aliases: &["Olmo2ForCausalLM"], defaults, read, gguf: InGguf::Refused("olmo2"), ..Family::BASE };
@@ -18,11 +18,12 @@ fn defaults() -> Value {
     })
 }
 
-fn read(json: &JsonFile) -> Result<Parts> {
+fn read(json: &JsonFile) -> Result<ModelConfig> {
     refuse_options(json, &["attention_bias"])?;
-    let mut parts = Heads { norms: true, ..Heads::with_attention_bias(json)? }.parts(json, RopeRules::LLAMA)?;
-    parts.attention.windows = same_window(json, parts.layers, None)?;
-    let extras = &mut parts.extras;
-    (extras.sandwich_norms, extras.no_input_norms, extras.qk_norm) = (true, true, QkNorm::AcrossHeads);
-    Ok(parts)
+    let mut config = Heads { norms: true, ..Heads::with_attention_bias(json)? }.config(json, RopeRules::LLAMA)?;
+    config.set_windows(same_window(json, config.layers.len(), None)?);
+    config.norm.sandwich = true;
+    config.norm.skips_inputs = true;
+    config.attention.qk_norm = QkNorm::AcrossHeads;
+    Ok(config)
 }

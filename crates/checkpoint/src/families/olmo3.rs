@@ -3,10 +3,10 @@
 use serde_json::{Value, json};
 
 use super::{Family, InGguf, Result};
-use crate::directory_parts::{Heads, Parts, layer_windows, refuse_options};
+use crate::directory_parts::{Heads, layer_windows, refuse_options};
 use crate::directory_rope::RopeRules;
 use crate::json_file::JsonFile;
-use crate::{CheckpointError, Positions, QkNorm};
+use crate::{CheckpointError, ModelConfig, Positions, QkNorm};
 
 pub(super) const FAMILY: Family =
     Family { name: "olmo3", aliases: &["Olmo3ForCausalLM"], defaults, read, gguf: InGguf::Refused("olmo2"), ..Family::BASE };
@@ -20,18 +20,19 @@ fn defaults() -> Value {
     })
 }
 
-fn read(json: &JsonFile) -> Result<Parts> {
+fn read(json: &JsonFile) -> Result<ModelConfig> {
     refuse_options(json, &["attention_bias", "sliding_window"])?;
     let rules = |theta, layer_type| RopeRules { theta, layer_type: Some(layer_type), ..RopeRules::LLAMA };
-    let mut parts = Heads { norms: true, ..Heads::with_attention_bias(json)? }.parts(json, rules(THETA, "full_attention"))?;
-    parts.attention.windows = layer_windows(json, parts.layers, 4)?;
+    let mut config = Heads { norms: true, ..Heads::with_attention_bias(json)? }.config(json, rules(THETA, "full_attention"))?;
+    config.set_windows(layer_windows(json, config.layers.len(), 4)?);
     // As in transformers, a `rope_theta` at the top is that of the layers with full attention only.
-    let local = rules(THETA, "sliding_attention").read(json, parts.attention.turned_dim(), parts.max_positions)?;
+    let local = rules(THETA, "sliding_attention").read(json, config.attention.turned_dim(), config.max_positions)?;
     if local.scale.is_some() {
         return Err(CheckpointError::unsupported(&json.path, "rope_parameters.sliding_attention.truncate", false));
     }
-    let extras = &mut parts.extras;
-    extras.window_rope = Some(local.rope).filter(|rope| parts.positions != Positions::Rotary(rope.clone()));
-    (extras.sandwich_norms, extras.no_input_norms, extras.qk_norm) = (true, true, QkNorm::AcrossHeads);
-    Ok(parts)
+    config.window_rope = Some(local.rope).filter(|rope| config.positions != Positions::Rotary(rope.clone()));
+    config.norm.sandwich = true;
+    config.norm.skips_inputs = true;
+    config.attention.qk_norm = QkNorm::AcrossHeads;
+    Ok(config)
 }

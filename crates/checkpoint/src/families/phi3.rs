@@ -3,12 +3,12 @@
 use serde_json::{Value, json};
 
 use super::{Family, GgufFamily, InGguf, Result, RopeExtent};
-use crate::directory_parts::{Heads, Parts, refuse_options, same_window};
+use crate::directory_parts::{Heads, refuse_options, same_window};
 use crate::directory_rope::RopeRules;
 use crate::gguf_model::Keys;
 use crate::json_file::JsonFile;
 use crate::parts::count;
-use crate::{Extras, GateUp, LongRope, ModelConfig, POSITIONS_MAX, Positions, Rope, Scaling};
+use crate::{GateUp, LongRope, ModelConfig, POSITIONS_MAX, Positions, Rope, Scaling};
 
 pub(super) const FAMILY: Family =
     Family { name: "phi3", aliases: &["Phi3ForCausalLM"], defaults, read, gguf: InGguf::Read(GGUF), ..Family::BASE };
@@ -30,22 +30,22 @@ fn defaults() -> Value {
     })
 }
 
-fn read(json: &JsonFile) -> Result<Parts> {
+fn read(json: &JsonFile) -> Result<ModelConfig> {
     refuse_options(json, &["sliding_window"])?;
     let rules = RopeRules { partial: Some(1.0), long: true, ..RopeRules::LLAMA };
-    let mut parts = Heads { joined: true, ..Heads::PLAIN }.parts(json, rules)?;
-    parts.attention.windows = same_window(json, parts.layers, json.count("sliding_window")?)?;
-    parts.extras.gate_up = GateUp::Concatenated;
-    Ok(parts)
+    let mut config = Heads { joined: true, ..Heads::PLAIN }.config(json, rules)?;
+    config.set_windows(same_window(json, config.layers.len(), json.count("sliding_window")?)?);
+    config.mlp.gate_up = GateUp::Concatenated;
+    Ok(config)
 }
 
 /// The window and the switch to LongRoPE's long factors are as in transformers. llama.cpp has neither.
-fn complete_gguf(keys: &Keys<'_>, config: &mut ModelConfig) -> Result<Extras> {
-    let mut extras = Extras { gate_up: GateUp::Concatenated, ..Extras::default() };
+fn complete_gguf(keys: &Keys<'_>, config: &mut ModelConfig) -> Result<()> {
+    config.mlp.gate_up = GateUp::Concatenated;
     let short = keys.rope_factors("rope_factors_short.weight")?;
     let long = keys.rope_factors("rope_factors_long.weight")?;
     let (short, long, rope) = match (short, long, &mut config.positions) {
-        (None, None, _) => return Ok(extras),
+        (None, None, _) => return Ok(()),
         (Some(short), Some(long), Positions::Rotary(rope)) if rope.scaling == Scaling::Plain => (short, long, rope),
         _ => return Err(keys.unsupported("rope.scaling.type", "LongRoPE with one list of factors, or beside other scaling")),
     };
@@ -55,7 +55,7 @@ fn complete_gguf(keys: &Keys<'_>, config: &mut ModelConfig) -> Result<Extras> {
     count(keys.gguf.file, &keys.name(key), short_tokens, POSITIONS_MAX)?;
     rope.scaling = Scaling::Factors(short);
     let long = LongRope { short_tokens, rope: Rope { theta: rope.theta, scaling: Scaling::Factors(long) } };
-    extras.long_rope = (config.max_positions > short_tokens).then_some(long);
-    extras.rope_scale = keys.float("rope.scaling.attn_factor")?;
-    Ok(extras)
+    config.long_rope = (config.max_positions > short_tokens).then_some(long);
+    config.rope_scale = keys.float("rope.scaling.attn_factor")?;
+    Ok(())
 }

@@ -3,7 +3,8 @@
 use serde_json::{Value, json};
 
 use super::{Family, GgufFamily, InGguf, Result};
-use crate::directory_parts::{Heads, Parts, refuse_attention_options, windows_by_type};
+use crate::ModelConfig;
+use crate::directory_parts::{Heads, refuse_attention_options, windows_by_type};
 use crate::directory_rope::RopeRules;
 use crate::json_file::JsonFile;
 
@@ -30,11 +31,11 @@ pub(super) fn defaults() -> Value {
     })
 }
 
-fn read(json: &JsonFile) -> Result<Parts> {
+fn read(json: &JsonFile) -> Result<ModelConfig> {
     refuse_attention_options(json)?;
-    let mut parts = Heads { qkv_bias: true, ..Heads::with_attention_bias(json)? }.parts(json, RopeRules::LLAMA)?;
-    parts.attention.windows = windows(json, parts.layers)?;
-    Ok(parts)
+    let mut config = Heads { qkv_bias: true, ..Heads::with_attention_bias(json)? }.config(json, RopeRules::LLAMA)?;
+    config.set_windows(windows(json, config.layers.len())?);
+    Ok(config)
 }
 
 pub(super) fn windows(json: &JsonFile, layers: usize) -> Result<Vec<Option<usize>>> {

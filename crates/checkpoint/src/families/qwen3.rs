@@ -3,7 +3,8 @@
 use serde_json::json;
 
 use super::{Family, GgufFamily, InGguf, Result, qwen2};
-use crate::directory_parts::{Heads, Parts, refuse_attention_options};
+use crate::ModelConfig;
+use crate::directory_parts::{Heads, refuse_attention_options};
 use crate::directory_rope::RopeRules;
 use crate::json_file::JsonFile;
 
@@ -22,13 +23,13 @@ pub(super) const FAMILY: Family = Family {
     ..Family::BASE
 };
 
-fn read(json: &JsonFile) -> Result<Parts> {
+fn read(json: &JsonFile) -> Result<ModelConfig> {
     refuse_attention_options(json)?;
     let json = &match json.get("head_dim") {
         Some(_) => json.clone(),
         None => json.without("head_dim").with_defaults(json!({"head_dim": 128})),
     };
-    let mut parts = Heads { norms: true, ..Heads::with_attention_bias(json)? }.parts(json, RopeRules::LLAMA)?;
-    parts.attention.windows = qwen2::windows(json, parts.layers)?;
-    Ok(parts)
+    let mut config = Heads { norms: true, ..Heads::with_attention_bias(json)? }.config(json, RopeRules::LLAMA)?;
+    config.set_windows(qwen2::windows(json, config.layers.len())?);
+    Ok(config)
 }

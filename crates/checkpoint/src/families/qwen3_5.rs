@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::{Family, GgufFamily, InGguf, Result, RopeExtent};
-use crate::directory_parts::{Heads, Parts, layers_of_type, refuse_options};
+use crate::directory_parts::{Heads, layers_of_type, refuse_options};
 use crate::directory_rope::RopeRules;
 use crate::gguf_model::Keys;
 use crate::gguf_parts::layers_with;
@@ -11,7 +11,7 @@ use crate::json_file::JsonFile;
 use crate::names::zero_centred_norms;
 use crate::parts::count;
 use crate::weights::Slot;
-use crate::{DeltaNet, Extras, ModelConfig};
+use crate::{DeltaNet, LayerMixer, ModelConfig, StateShape};
 
 pub(super) const FAMILY: Family = Family {
     name: "qwen3_5_text",
@@ -27,7 +27,7 @@ pub(super) const GGUF: GgufFamily = GgufFamily {
     name: "qwen35",
     heads: Heads { norms: true, ..Heads::PLAIN },
     rope: RopeExtent::Partial,
-    complete: complete_gguf,
+    complete: |keys, config| complete_gguf(keys, config, true),
     renames: &[
         ("attn_qkv.weight", "linear_attn.in_proj_qkv.weight"),
         ("attn_qkv_gate.weight", "linear_attn.in_proj_qkv+z.weight"),
@@ -44,55 +44,60 @@ fn defaults() -> Value {
     })
 }
 
-pub(super) fn read(json: &JsonFile) -> Result<Parts> {
+pub(super) fn read(json: &JsonFile) -> Result<ModelConfig> {
     json.only("output_gate_type", &["silu", "swish"])?;
     hybrid_model(json, 0.25)
 }
 
 /// `rotary_share` is the `partial_rotary_factor` of a file that has none.
-pub(super) fn hybrid_model(json: &JsonFile, rotary_share: f64) -> Result<Parts> {
+pub(super) fn hybrid_model(json: &JsonFile, rotary_share: f64) -> Result<ModelConfig> {
     refuse_options(json, &["attention_bias", "attn_output_gate", "shared_expert_intermediate_size"])?;
     json.only_flag("attn_output_gate", true)?;
     let heads = Heads { norms: true, ..Heads::with_attention_bias(json)? };
-    let mut parts = heads.parts(json, RopeRules { partial: Some(rotary_share), ..RopeRules::LLAMA })?;
+    let mut config = heads.config(json, RopeRules { partial: Some(rotary_share), ..RopeRules::LLAMA })?;
     let period = json.count("full_attention_interval")?.unwrap_or(4);
     count(&json.path, "full_attention_interval", period, usize::MAX)?;
     let or = |field: &str, default: usize| json.count(field).map(|found| found.unwrap_or(default));
-    let net = DeltaNet {
-        layers: layers_of_type(json, parts.layers, "linear_attention", period)?,
+    let recurrent = layers_of_type(json, config.layers.len(), "linear_attention", period)?;
+    let shape = StateShape {
         key_heads: or("linear_num_key_heads", 16)?,
         value_heads: or("linear_num_value_heads", 32)?,
         key_dim: or("linear_key_head_dim", 128)?,
         value_dim: or("linear_value_head_dim", 128)?,
         conv_taps: or("linear_conv_kernel_dim", 4)?,
-        ..DeltaNet::GATED
+        tiled: false,
     };
-    parts.extras.delta_net = Some(net).filter(|net| !net.layers.is_empty());
-    parts.extras.attention_gate = true;
-    Ok(parts)
+    let sigmoid_gate = json.text("output_gate_type")? == Some("sigmoid");
+    for index in recurrent {
+        config.layers[index].mixer = LayerMixer::DeltaNet(DeltaNet { shape, sigmoid_gate, kimi: false });
+    }
+    config.attention.gated = true;
+    Ok(config)
 }
 
-fn complete_gguf(keys: &Keys<'_>, config: &mut ModelConfig) -> Result<Extras> {
+/// `tiled` is [`StateShape::tiled`], which depends on the family's converter.
+pub(super) fn complete_gguf(keys: &Keys<'_>, config: &mut ModelConfig, tiled: bool) -> Result<()> {
     let value_heads = keys.needed("ssm.time_step_rank")?;
-    let net = DeltaNet {
-        layers: layers_with(keys, "ssm_a", config.layers),
+    let shape = StateShape {
         key_heads: keys.needed("ssm.group_count")?,
         value_heads,
         key_dim: keys.needed("ssm.state_size")?,
         value_dim: keys.needed("ssm.inner_size")? / value_heads.max(1),
         conv_taps: keys.needed("ssm.conv_kernel")?,
-        tiled: true,
-        ..DeltaNet::GATED
+        tiled,
     };
-    let (delta_net, shared_expert_gate) = (Some(net).filter(|net| !net.layers.is_empty()), config.experts.is_some());
-    Ok(Extras { attention_gate: true, shared_expert_gate, delta_net, ..Extras::default() })
+    for index in layers_with(keys, "ssm_a", config.layers.len()) {
+        config.layers[index].mixer = LayerMixer::DeltaNet(DeltaNet { shape, sigmoid_gate: false, kimi: false });
+    }
+    config.attention.gated = true;
+    Ok(())
 }
 
 /// Newer converters put two projections of one input into one tensor, the second below the first.
-fn joined_projections(_: &ModelConfig, extras: &Extras, name: &str, slot: &Slot) -> Option<Vec<(String, Slot)>> {
+fn joined_projections(config: &ModelConfig, name: &str, slot: &Slot) -> Option<Vec<(String, Slot)>> {
     let (module, projections) = name.strip_suffix(".weight")?.split_once(".in_proj_")?;
     let (first, second) = projections.split_once('+')?;
-    let net = extras.delta_net.as_ref()?;
+    let net = config.delta_net()?.shape;
     let &[rows, _] = &slot.shape[..] else { return None };
     let second_rows = if second == "z" { net.value_heads * net.value_dim } else { net.value_heads };
     let cut = rows.checked_sub(second_rows).filter(|cut| *cut > 0)?;

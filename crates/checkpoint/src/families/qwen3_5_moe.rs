@@ -3,12 +3,12 @@
 use serde_json::{Value, json};
 
 use super::{Family, GgufFamily, InGguf, Result, qwen3_5};
-use crate::directory_parts::{Parts, top_k};
+use crate::directory_parts::top_k;
 use crate::gguf_model::Keys;
 use crate::json_file::JsonFile;
 use crate::names::zero_centred_norms;
 use crate::parts::count;
-use crate::{Experts, INTERMEDIATE_MAX, gguf_parts};
+use crate::{Experts, INTERMEDIATE_MAX, ModelConfig, gguf_parts};
 
 pub(super) const FAMILY: Family = Family {
     name: "qwen3_5_moe_text",
@@ -31,21 +31,20 @@ fn defaults() -> Value {
     })
 }
 
-fn read(json: &JsonFile) -> Result<Parts> {
+fn read(json: &JsonFile) -> Result<ModelConfig> {
     with_experts(json, qwen3_5::read(json)?, 256)
 }
 
 /// Gives every layer experts, `default_count` of them unless the file says otherwise.
-pub(super) fn with_experts(json: &JsonFile, mut parts: Parts, default_count: usize) -> Result<Parts> {
+pub(super) fn with_experts(json: &JsonFile, mut config: ModelConfig, default_count: usize) -> Result<ModelConfig> {
     let mut experts = top_k(json, default_count, "moe_intermediate_size")?;
     experts.shared_width = json.needed("shared_expert_intermediate_size")?;
     count(&json.path, "shared_expert_intermediate_size", experts.shared_width, INTERMEDIATE_MAX)?;
-    parts.experts = Some(experts);
-    parts.extras.shared_expert_gate = true;
-    Ok(parts)
+    config.add_experts(Experts { shared_gate: true, ..experts });
+    Ok(config)
 }
 
 fn gguf_experts(keys: &Keys<'_>) -> Result<Experts> {
     let routed = gguf_parts::softmax_experts(keys)?;
-    Ok(Experts { shared_width: keys.needed("expert_shared_feed_forward_length")?, ..routed })
+    Ok(Experts { shared_width: keys.needed("expert_shared_feed_forward_length")?, shared_gate: true, ..routed })
 }

@@ -3,7 +3,8 @@
 use serde_json::{Value, json};
 
 use super::{Family, GgufFamily, InGguf, Result};
-use crate::directory_parts::{Heads, Parts, dense_layers, refuse_options, same_window, top_k};
+use crate::ModelConfig;
+use crate::directory_parts::{Heads, apply_dense_layers, refuse_options, same_window, top_k};
 use crate::directory_rope::RopeRules;
 use crate::gguf_parts;
 use crate::json_file::JsonFile;
@@ -31,17 +32,17 @@ fn defaults() -> Value {
     })
 }
 
-pub(super) fn read(json: &JsonFile) -> Result<Parts> {
+pub(super) fn read(json: &JsonFile) -> Result<ModelConfig> {
     let own =
         ["attention_bias", "sliding_window", "use_sliding_window", "mlp_only_layers", "decoder_sparse_step", "norm_topk_prob"];
     refuse_options(json, &[&own[..], &["use_qk_norm"]].concat())?;
     json.only_flag("use_qk_norm", true)?;
-    let mut parts = Heads { norms: true, ..Heads::with_attention_bias(json)? }.parts(json, RopeRules::LLAMA)?;
+    let mut config = Heads { norms: true, ..Heads::with_attention_bias(json)? }.config(json, RopeRules::LLAMA)?;
     let window = if json.is_true("use_sliding_window")? { json.count("sliding_window")? } else { None };
-    parts.attention.windows = same_window(json, parts.layers, window)?;
+    config.set_windows(same_window(json, config.layers.len(), window)?);
     let mut experts = top_k(json, 128, "moe_intermediate_size")?;
     experts.router.normalised = json.is_true("norm_topk_prob")?;
-    parts.experts = Some(experts);
-    parts.extras.dense_layers = dense_layers(json, parts.layers)?;
-    Ok(parts)
+    config.add_experts(experts);
+    apply_dense_layers(json, &mut config)?;
+    Ok(config)
 }

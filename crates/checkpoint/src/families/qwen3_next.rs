@@ -2,14 +2,14 @@
 
 use serde_json::{Value, json};
 
-use super::{Family, GgufFamily, InGguf, Result, qwen3_5_moe};
-use crate::directory_parts::{Parts, dense_layers};
+use super::{Family, GgufFamily, InGguf, Result, qwen3_5, qwen3_5_moe};
+use crate::ModelConfig;
+use crate::directory_parts::apply_dense_layers;
 use crate::gguf_model::Keys;
 use crate::gguf_parts::has_tensor;
 use crate::json_file::JsonFile;
 use crate::names::{part_of, zero_centred_norms};
 use crate::weights::Slot;
-use crate::{Extras, ModelConfig};
 
 pub(super) const FAMILY: Family = Family {
     name: "qwen3_next",
@@ -39,34 +39,31 @@ fn defaults() -> Value {
     })
 }
 
-fn read(json: &JsonFile) -> Result<Parts> {
+fn read(json: &JsonFile) -> Result<ModelConfig> {
     let mut shared = json.without("mlp_only_layers").without("decoder_sparse_step").without("norm_topk_prob");
     if json.get("num_local_experts").is_none() {
         shared = shared.with_defaults(json!({"num_experts": 512}));
     }
-    let mut parts = (qwen3_5_moe::FAMILY.read)(&shared)?;
-    if let Some(experts) = &mut parts.experts {
+    let mut config = (qwen3_5_moe::FAMILY.read)(&shared)?;
+    if let Some(experts) = &mut config.experts {
         experts.router.normalised = json.flag("norm_topk_prob", true)?;
     }
-    parts.extras.dense_layers = dense_layers(json, parts.layers)?;
-    parts.extras.delta_inputs_by_head = true;
-    Ok(parts)
+    apply_dense_layers(json, &mut config)?;
+    config.delta_inputs_by_head = true;
+    Ok(config)
 }
 
 /// Unlike Qwen3.5's, the value heads keep their order. Early files also keep the input projections as they are.
-fn complete_gguf(keys: &Keys<'_>, config: &mut ModelConfig) -> Result<Extras> {
-    let mut extras = (qwen3_5_moe::GGUF.complete)(keys, config)?;
-    if let Some(net) = &mut extras.delta_net {
-        net.tiled = false;
-    }
-    extras.delta_inputs_by_head = has_tensor(keys, "ssm_in.weight");
-    Ok(extras)
+fn complete_gguf(keys: &Keys<'_>, config: &mut ModelConfig) -> Result<()> {
+    qwen3_5::complete_gguf(keys, config, false)?;
+    config.delta_inputs_by_head = has_tensor(keys, "ssm_in.weight");
+    Ok(())
 }
 
 /// The converter regroups `in_proj_qkvz` but not `in_proj_ba`. Each key head's rows of that become pieces of two projections.
-fn beta_and_decay_by_head(_: &ModelConfig, extras: &Extras, name: &str, slot: &Slot) -> Option<Vec<(String, Slot)>> {
-    let module = name.strip_suffix(".in_proj_ba.weight").filter(|_| !extras.delta_inputs_by_head)?;
-    let net = extras.delta_net.as_ref()?;
+fn beta_and_decay_by_head(config: &ModelConfig, name: &str, slot: &Slot) -> Option<Vec<(String, Slot)>> {
+    let module = name.strip_suffix(".in_proj_ba.weight").filter(|_| !config.delta_inputs_by_head)?;
+    let net = config.delta_net()?.shape;
     let &[rows, columns] = &slot.shape[..] else { return None };
     let count = 2 * net.key_heads;
     let piece = |index: usize| {

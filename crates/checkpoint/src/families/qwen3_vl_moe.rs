@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::{Family, Result, Stacked, qwen3_moe};
-use crate::directory_parts::Parts;
+use crate::ModelConfig;
 use crate::json_file::JsonFile;
 
 pub(super) const FAMILY: Family = Family {
@@ -23,7 +23,7 @@ fn defaults() -> Value {
     })
 }
 
-fn read(json: &JsonFile) -> Result<Parts> {
+fn read(json: &JsonFile) -> Result<ModelConfig> {
     json.only_flag("norm_topk_prob", true)?;
     json.only_flag("use_sliding_window", false)?;
     let mut json = json.clone();

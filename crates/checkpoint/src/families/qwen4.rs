@@ -3,11 +3,11 @@
 use serde_json::{Value, json};
 
 use super::{Family, Result, qwen3_5};
-use crate::directory_parts::{Parts, bounded, indexed_as_full, numbers, pooled_budget};
+use crate::directory_parts::{bounded, indexed_as_full, numbers, pooled_budget};
 use crate::json_file::JsonFile;
 use crate::names::zero_centred_norms;
 use crate::sparse::STREAMS_MAX;
-use crate::{CheckpointError, GatedStreams, HEAD_DIM_MAX, HEADS_MAX, HIDDEN_MAX, Indexing};
+use crate::{CheckpointError, GatedStreams, HEAD_DIM_MAX, HEADS_MAX, HIDDEN_MAX, Indexing, ModelConfig};
 
 pub(super) const FAMILY: Family = Family {
     name: "qwen4_text",
@@ -27,7 +27,7 @@ fn defaults() -> Value {
     })
 }
 
-fn read(json: &JsonFile) -> Result<Parts> {
+fn read(json: &JsonFile) -> Result<ModelConfig> {
     if numbers(json, "ple_layer_ids")?.is_some_and(|layers| !layers.is_empty()) {
         return Err(CheckpointError::unsupported(&json.path, "ple_layer_ids", "n-gram embeddings in a dense model"));
     }
@@ -35,17 +35,13 @@ fn read(json: &JsonFile) -> Result<Parts> {
 }
 
 /// All that Qwen4 MoE has too.
-pub(super) fn dense_model(json: &JsonFile) -> Result<Parts> {
+pub(super) fn dense_model(json: &JsonFile) -> Result<ModelConfig> {
     json.only("output_gate_type", &["silu", "sigmoid"])?;
-    let mut parts = qwen3_5::hybrid_model(&indexed_as_full(json), 1.0)?;
-    if let Some(net) = &mut parts.extras.delta_net {
-        net.sigmoid_gate = json.text("output_gate_type")? == Some("sigmoid");
-    }
-    let rotated = parts.extras.rotary_dim.unwrap_or(parts.attention.turned_dim());
-    parts.extras.indexing = Some(indexing(json, rotated)?);
-    parts.extras.gated_streams = Some(streams(json)?);
-    parts.extras.no_input_norms = true;
-    Ok(parts)
+    let mut config = qwen3_5::hybrid_model(&indexed_as_full(json), 1.0)?;
+    config.attention.indexing = Some(indexing(json, config.rotated())?);
+    config.gated_streams = Some(streams(json)?);
+    config.norm.skips_inputs = true;
+    Ok(config)
 }
 
 /// RoPE rotates so many elements of a head.
@@ -59,7 +55,7 @@ fn indexing(json: &JsonFile, rotated: usize) -> Result<Indexing> {
         return json.wrong("indexer_head_dim", &format!("{head_dim} is less than the {rotated} elements that RoPE rotates"));
     }
     let (top_k, pool) = pooled_budget(json, "indexer_budget", "indexer_compress_ratio")?;
-    Ok(Indexing { top_k, heads, head_dim, pairs: false, shared_layers: Vec::new(), pool: Some(pool) })
+    Ok(Indexing { top_k, heads, head_dim, pairs: false, pool: Some(pool) })
 }
 
 fn streams(json: &JsonFile) -> Result<GatedStreams> {

@@ -3,14 +3,14 @@
 use serde_json::{Value, json};
 
 use super::{Family, Result, qwen3_5_moe, qwen4};
-use crate::directory_parts::{Parts, bounded, numbers};
-use crate::extras::CONV_TAPS_MAX;
+use crate::directory_parts::{bounded, numbers};
 use crate::json_file::JsonFile;
 use crate::names::zero_centred_norms;
 use crate::ngrams::{HEAD_ROWS_MAX, NGRAM_SIZE_MAX, primes_from};
 use crate::parts::count;
+use crate::recurrent::CONV_TAPS_MAX;
 use crate::weights::{Order, Slot};
-use crate::{HEADS_MAX, HIDDEN_MAX, NgramEmbeddings};
+use crate::{HEADS_MAX, HIDDEN_MAX, ModelConfig, NgramEmbeddings};
 
 pub(super) const FAMILY: Family = Family {
     name: "qwen4_moe_text",
@@ -41,38 +41,42 @@ fn defaults() -> Value {
     })
 }
 
-fn read(json: &JsonFile) -> Result<Parts> {
+fn read(json: &JsonFile) -> Result<ModelConfig> {
     let dense = qwen4::dense_model(&json.without("norm_topk_prob"))?;
-    let mut parts = qwen3_5_moe::with_experts(json, dense, 512)?;
-    if let Some(experts) = &mut parts.experts {
+    let mut config = qwen3_5_moe::with_experts(json, dense, 512)?;
+    if let Some(experts) = &mut config.experts {
         experts.router.normalised = json.flag("norm_topk_prob", true)?;
     }
-    let layers = ngram_layers(json, &parts)?;
+    let layers = ngram_layers(json, &config)?;
     if !layers.is_empty() {
-        parts.extras.ngram_embeddings = Some(ngram_embeddings(json, layers, parts.hidden_size)?);
+        config.ngram_embeddings = Some(ngram_embeddings(json, layers.len(), config.hidden_size)?);
     }
-    Ok(parts)
+    for (table, index) in layers.into_iter().enumerate() {
+        config.layers[index].ngram_table = Some(table);
+    }
+    Ok(config)
 }
 
 /// The file counts them from 1.
-fn ngram_layers(json: &JsonFile, parts: &Parts) -> Result<Vec<usize>> {
+fn ngram_layers(json: &JsonFile, config: &ModelConfig) -> Result<Vec<usize>> {
     let mut ids = numbers(json, "ple_layer_ids")?.unwrap_or_default();
     ids.sort_unstable();
     ids.dedup();
-    let layer = |id: usize| match id.checked_sub(1).filter(|layer| parts.extras.delta_net_of(*layer).is_some()) {
+    let is_recurrent = |index: &usize| config.layers.get(*index).is_some_and(|layer| layer.mixer.is_recurrent());
+    let layer = |id: usize| match id.checked_sub(1).filter(is_recurrent) {
         Some(layer) => Ok(layer),
         None => json.wrong("ple_layer_ids", &format!("{id} is not a linear_attention layer, counted from 1")),
     };
     ids.into_iter().map(layer).collect()
 }
 
-fn ngram_embeddings(json: &JsonFile, layers: Vec<usize>, hidden_size: usize) -> Result<NgramEmbeddings> {
+fn ngram_embeddings(json: &JsonFile, tables: usize, hidden_size: usize) -> Result<NgramEmbeddings> {
     let ngram_size = bounded(json, "ngram_size", NGRAM_SIZE_MAX)?;
     if ngram_size == 1 {
         return json.wrong("ngram_size", "is 1; expected at least 2");
     }
     let heads = (ngram_size - 1) * bounded(json, "heads_per_ngram", HEADS_MAX)?;
-    count(&json.path, "heads_per_ngram in all n-grams and layers", heads * layers.len(), HEADS_MAX)?;
+    count(&json.path, "heads_per_ngram in all n-grams and layers", heads * tables, HEADS_MAX)?;
     let width = json.count("ple_embed_dim")?.unwrap_or(hidden_size);
     count(&json.path, "ple_embed_dim", width, HIDDEN_MAX)?;
     if !width.is_multiple_of(heads) {
@@ -81,14 +85,13 @@ fn ngram_embeddings(json: &JsonFile, layers: Vec<usize>, hidden_size: usize) -> 
     let first_eos = json.tokens("eos_token_id")?.and_then(|ids| ids.first().copied());
     let mut primes = primes_from(bounded(json, "ngram_vocab_size_base", HEAD_ROWS_MAX)?);
     Ok(NgramEmbeddings {
-        head_rows: layers.iter().map(|_| primes.by_ref().take(heads).collect()).collect(),
+        head_rows: (0..tables).map(|_| primes.by_ref().take(heads).collect()).collect(),
         rows_multiple: bounded(json, "make_ngram_vocab_size_divisible_by", HEAD_ROWS_MAX)?,
         head_dim: width / heads,
         conv_taps: bounded(json, "ple_conv_kernel_size", CONV_TAPS_MAX)?,
         seed: json.needed("seed")? as u64,
         eos: json.need("eos_token_id", first_eos)?,
         ngram_size,
-        layers,
     })
 }
 

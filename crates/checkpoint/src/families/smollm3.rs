@@ -3,11 +3,11 @@
 use serde_json::{Value, json};
 
 use super::{Family, GgufFamily, InGguf, Result};
-use crate::directory_parts::{Heads, Parts, layer_windows, no_rope_layers, refuse_options};
+use crate::ModelConfig;
+use crate::directory_parts::{Heads, layer_windows, no_rope_layers, refuse_options};
 use crate::directory_rope::RopeRules;
 use crate::gguf_model::Keys;
 use crate::json_file::JsonFile;
-use crate::{Extras, ModelConfig};
 
 pub(super) const FAMILY: Family = Family {
     name: "smollm3",
@@ -25,22 +25,27 @@ fn defaults() -> Value {
     })
 }
 
-fn read(json: &JsonFile) -> Result<Parts> {
+fn read(json: &JsonFile) -> Result<ModelConfig> {
     refuse_options(json, &["attention_bias", "sliding_window", "use_sliding_window"])?;
-    let mut parts = Heads::with_attention_bias(json)?.parts(json, RopeRules { theta: 2e6, ..RopeRules::LLAMA })?;
-    let no_rope = no_rope_layers(json, parts.layers)?;
+    let mut config = Heads::with_attention_bias(json)?.config(json, RopeRules { theta: 2e6, ..RopeRules::LLAMA })?;
+    let no_rope = no_rope_layers(json, config.layers.len())?;
     let window = if json.is_true("use_sliding_window")? { json.count("sliding_window")? } else { None };
-    parts.attention.windows = match json.get("layer_types") {
-        Some(_) => layer_windows(json, parts.layers, 1)?,
-        None => (0..parts.layers).map(|layer| window.filter(|_| no_rope.contains(&layer))).collect(),
+    let windows = match json.get("layer_types") {
+        Some(_) => layer_windows(json, config.layers.len(), 1)?,
+        None => (0..config.layers.len()).map(|layer| window.filter(|_| no_rope.contains(&layer))).collect(),
     };
-    parts.extras.no_rope_layers = no_rope;
-    Ok(parts)
+    config.set_windows(windows);
+    for index in no_rope {
+        config.layers[index].rotary = false;
+    }
+    Ok(config)
 }
 
 /// Older files have no pattern. Every fourth layer of the published model lacks RoPE.
-fn complete_gguf(keys: &Keys<'_>, config: &mut ModelConfig) -> Result<Extras> {
-    let pattern = keys.by_layer("attention.rope_pattern", config.layers)?;
-    let lacks_rope = |layer: &usize| pattern.as_ref().map_or(layer % 4 == 3, |flags| flags[*layer] == 0);
-    Ok(Extras { no_rope_layers: (0..config.layers).filter(lacks_rope).collect(), ..Extras::default() })
+fn complete_gguf(keys: &Keys<'_>, config: &mut ModelConfig) -> Result<()> {
+    let pattern = keys.by_layer("attention.rope_pattern", config.layers.len())?;
+    for (index, layer) in config.layers.iter_mut().enumerate() {
+        layer.rotary = pattern.as_ref().map_or(index % 4 != 3, |flags| flags[index] != 0);
+    }
+    Ok(())
 }

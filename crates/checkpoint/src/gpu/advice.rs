@@ -108,7 +108,6 @@ pub fn layout_advice(spec: &ModelSpec, gpus: usize, tokens: impl Fn(Parallel) ->
 
 impl Checkpoint {
     /// As [`layout_advice`], with expert parallelism where this checkpoint [prefers it](Self::prefers_expert_parallel).
-    #[doc(hidden)]
     pub fn layout_advice(&self, gpus: usize, tokens: impl Fn(Parallel) -> u64) -> Vec<String> {
         let spec = self.spec();
         let advised = |parallel: Parallel| Parallel { expert: self.prefers_expert_parallel(&spec, parallel), ..parallel };
@@ -117,7 +116,6 @@ impl Checkpoint {
 
     /// Whether slices of the experts would cut quantisation groups, and the ranks could hold whole experts instead. Marlin does not
     /// take a slice that begins within a group.
-    #[doc(hidden)]
     pub fn prefers_expert_parallel(&self, spec: &ModelSpec, parallel: Parallel) -> bool {
         let cuts_groups = |layer: &Layer| {
             let Mlp::Moe(moe) = &layer.mlp else { return false };

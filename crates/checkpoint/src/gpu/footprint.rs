@@ -100,7 +100,7 @@ impl Footprint {
             let attends = |layer: &&Layer| layer.caches.iter().any(|cache| cache.entries().is_some());
             let Some(layer) = spec.layers.iter().rfind(attends) else { continue };
             let layer_bytes: u64 = layer.weights().into_iter().map(|weight| weights.weight_bytes(weight)).sum();
-            let kv_bytes = |cache: &Cache| cache.block_bytes(self.whole.block_tokens.into(), self.whole.cache_dtype());
+            let kv_bytes = |cache: &Cache| cache.block_bytes(self.whole.block_tokens.into(), self.whole.dtype);
             rank.head = Some(HeadNeeds {
                 weight_bytes: layer_bytes + weights.omitted_bytes(layer) + weights.plain_bytes(2 * spec.hidden_size.pow(2)),
                 token_bytes: head_token_bytes(1, spec.streams() * spec.hidden_size),
@@ -193,11 +193,12 @@ impl Footprint {
 impl RankNeeds {
     fn new(spec: &ModelSpec, whole: KvLayout, weights: &GpuWeights<'_>, kernels: Kernels) -> Self {
         let shard = KvShard::on_device(spec, whole);
-        let mut block = DeviceMemory::default();
-        block.total_bytes = shard.slot_bytes();
-        block.block_bytes = shard.slot_bytes() - shard.window_bytes();
-        block.window_bytes = shard.window_bytes();
-        block.has_states = spec.layers.iter().any(Layer::is_recurrent);
+        let block = DeviceMemory {
+            total_bytes: shard.slot_bytes(),
+            block_bytes: shard.slot_bytes() - shard.window_bytes(),
+            window_bytes: shard.window_bytes(),
+            has_states: spec.layers.iter().any(Layer::is_recurrent),
+        };
         Self {
             head: None,
             adapter_bytes: 0,

@@ -3,7 +3,7 @@
 //! The factors are fitted to the peak that LibTorch's allocator reserves on the tests' null device, so they include its fragmentation.
 //! A node logs both figures at startup, as `estimated_bytes` and `measured_bytes`.
 
-use millrace_types::layout::{KvCacheDtype, KvDtype, KvLayout, KvParts};
+use millrace_types::layout::{KvDtype, KvLayout, KvParts};
 
 use crate::spec::{Cache, Entries, GpuNeeds, GpuStep, INDEX_SCORE_TOKENS, IndexKeys, Layer, Mixer, Mlp, SparseAttention};
 use crate::{Checkpoint, ModelSpec};
@@ -65,11 +65,11 @@ impl Kernels {
     }
 
     /// Whether attention reads these entries in the pool's pages.
-    fn reads_in_place(self, entries: &Entries, dtype: KvCacheDtype) -> bool {
-        let is_bf16 = dtype == KvDtype::Bf16.into();
+    fn reads_in_place(self, entries: &Entries, dtype: KvDtype) -> bool {
+        let is_bf16 = dtype == KvDtype::Bf16;
         let is_hopper = self.capability == 9;
         let has_kernel = match entries.parts {
-            KvParts::KeysValues => entries.dim <= 256 && (is_bf16 || is_hopper && dtype == KvCacheDtype::Fp8),
+            KvParts::KeysValues => entries.dim <= 256 && (is_bf16 || is_hopper && dtype == KvDtype::Fp8),
             _ => is_bf16 && is_hopper,
         };
         self.has_paged_flash && has_kernel
@@ -91,13 +91,13 @@ pub(crate) struct StepCost {
 impl StepCost {
     /// The activations have the type of the KV in `layout`; with FP8 they are bf16.
     pub(crate) fn new(spec: &ModelSpec, layout: KvLayout, kernels: Kernels) -> Self {
-        let computed = if let KvCacheDtype::Plain(dtype) = layout.cache_dtype() { dtype } else { KvDtype::Bf16 };
+        let computed = if layout.dtype == KvDtype::Fp8 { KvDtype::Bf16 } else { layout.dtype };
         let widening = if computed == KvDtype::F32 { 2 } else { 1 };
         let mut cost = Self::default();
         for layer in &spec.layers {
             cost.token_bytes = cost.token_bytes.max(mixer_bytes(spec, layer)).max(mlp_bytes(&layer.mlp, spec.hidden_size));
             let Some(entries) = layer.caches.first().and_then(Cache::entries) else { continue };
-            let is_in_place = kernels.reads_in_place(entries, layout.cache_dtype());
+            let is_in_place = kernels.reads_in_place(entries, layout.dtype);
             match &layer.mixer {
                 Mixer::Sparse(sparse) => cost.context_token_bytes = cost.context_token_bytes.max(index_score_bytes(sparse)),
                 Mixer::SparseHeads(heads) => cost.context_token_bytes = INDEX_SCORE_BYTES / heads.indexer.group,
@@ -107,7 +107,7 @@ impl StepCost {
                 _ if is_in_place => {}
                 // A layer's KV is gathered. A mask is there as booleans and as numbers.
                 _ => {
-                    cost.context_token_bytes = cost.context_token_bytes.max(2 * entries.bytes(computed.into()));
+                    cost.context_token_bytes = cost.context_token_bytes.max(2 * entries.bytes(computed));
                     if !GpuNeeds::flash_takes_heads(entries.dim, computed, kernels.capability) {
                         cost.mask_bytes = 1 + 2 * widening;
                     }
@@ -136,8 +136,9 @@ fn mixer_bytes(spec: &ModelSpec, layer: &Layer) -> usize {
     let query_bytes = QUERY_BYTES * spec.attention.heads * entry_dim.max(spec.attention.query_dim);
     match &layer.mixer {
         Mixer::Absent => 0,
-        Mixer::DeltaNet(net) if net.shape.kimi => KIMI_CHANNEL_BYTES * net.conv.shape[0],
-        Mixer::DeltaNet(net) => SCAN_CHANNEL_BYTES * net.conv.shape[0],
+        Mixer::DeltaNet(net) if net.is_kimi() => KIMI_CHANNEL_BYTES * net.recurrence.shape.channels(),
+        Mixer::DeltaNet(net) => SCAN_CHANNEL_BYTES * net.recurrence.shape.channels(),
+        Mixer::Mamba2(mamba) => SCAN_CHANNEL_BYTES * mamba.recurrence.shape.channels(),
         Mixer::ShortConv(conv) => SCAN_CHANNEL_BYTES * conv.channels(),
         Mixer::Sparse(sparse) => {
             let index_queries = sparse.indexer.as_ref().map_or(0, |indexer| indexer.query.rows());
@@ -170,5 +171,25 @@ fn index_score_bytes(sparse: &SparseAttention) -> usize {
         Some(IndexKeys::Pooled(_)) => INDEX_SCORE_BYTES / sparse.group,
         Some(_) => INDEX_SCORE_BYTES,
         None => 0,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+
+    /// Attention reads an FP8 pool as bf16, so only the pool itself is smaller.
+    #[test]
+    fn a_step_over_fp8_needs_what_one_over_bf16_needs() {
+        let model = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/data/tiny-llama-heads-128");
+        let spec = Checkpoint::open(&model).unwrap().spec();
+        let kernels = Kernels { has_paged_flash: false, ..Kernels::all(8) };
+        let [fp8, bf16] = [KvDtype::Fp8, KvDtype::Bf16].map(|dtype| {
+            let layout = spec.kv_layout(dtype, 16);
+            (GpuNeeds::flash_takes(layout, 9), StepCost::new(&spec, layout, kernels).bytes(GpuStep::new(256, 64)))
+        });
+        assert!(fp8 == bf16 && fp8.0, "{fp8:?} {bf16:?}");
     }
 }

@@ -52,7 +52,6 @@ impl TowerNeeds {
 
 impl Tower {
     /// About the numbers in its weights.
-    #[doc(hidden)]
     pub fn parameters(&self) -> usize {
         let levels = if let TowerKind::Qwen3 { deepstack, .. } = &self.kind { 1 + deepstack.len() } else { 1 };
         let merged = self.hidden * self.merge.pow(2);
@@ -61,7 +60,6 @@ impl Tower {
     }
 
     /// About the numbers that a layer has at once for each patch.
-    #[doc(hidden)]
     pub const fn patch_numbers(&self) -> usize {
         8 * self.hidden + self.intermediate
     }

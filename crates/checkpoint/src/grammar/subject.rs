@@ -15,7 +15,6 @@ const CALLS_WORDS: &str = "the tool calls cannot be enforced";
 const STRICT_WORDS: &str = "strict tool `";
 
 /// What a grammar enforces at one place.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GrammarSubject {
     /// Structured output, or whatever a grammar without a statement describes.

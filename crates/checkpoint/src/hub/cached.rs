@@ -11,7 +11,6 @@ use super::{Hub, HubError, HubErrorKind, ModelId, Result};
 
 /// One commit of a repository in the cache, or one GGUF model of that commit.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct CachedModel {
     /// With the commit as its revision.
     pub id: ModelId,
@@ -28,7 +27,6 @@ pub struct CachedModel {
 
 /// What [`Hub::removal`] has found to delete.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Removal {
     /// The models that go.
     pub models: Vec<CachedModel>,

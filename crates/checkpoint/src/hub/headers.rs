@@ -6,8 +6,9 @@ use std::io::Read;
 use super::client::{Client, causes};
 use super::commit::{INDEX, Index, has_weights, in_parallel};
 use super::{Files, Hub, HubError, ModelId, Progress, Result, outside_runtime};
+use crate::Checkpoint;
 use crate::mapping::MappedFile;
-use crate::{Checkpoint, SAFETENSORS_HEADER_BYTES_MAX};
+use crate::safetensors::SAFETENSORS_HEADER_BYTES_MAX;
 
 /// The first request for a file asks for so much, which covers a header of about 2,000 tensors.
 const FIRST_BYTES: u64 = 256 << 10;
@@ -15,7 +16,6 @@ const INDEX_BYTES_MAX: u64 = 256 << 20;
 
 impl Hub {
     /// Whether a snapshot in the cache has all its weight files.
-    #[doc(hidden)]
     pub fn has_weights(snapshot: &std::path::Path) -> bool {
         has_weights(snapshot)
     }
@@ -24,7 +24,6 @@ impl Hub {
     ///
     /// # Errors
     /// The Hub cannot be asked, or a header is malformed. The checkpoint then keeps the estimate from its config.
-    #[doc(hidden)]
     pub fn read_headers(&self, id: &ModelId, checkpoint: &mut Checkpoint, progress: Progress<'_>) -> Result<()> {
         let commit = self.list(&id.pinned_to(checkpoint.path()).unwrap_or_else(|| id.clone()), Files::All, None)?;
         let url = |name: &str| format!("{}/resolve/{}/{name}", id.repository, commit.hash());

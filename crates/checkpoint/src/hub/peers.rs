@@ -22,7 +22,6 @@ const COMMIT_DIGITS: usize = 40;
 
 /// Why a model could not be assembled.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum PeerError {
     /// What the source sent is not the cluster's model.
     #[error("{0}")]

@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use bytesize::ByteSize;
+use millrace_ggml::GgmlType;
 use millrace_types::layout::Dtype;
 
 use super::{HubError, HubErrorKind, Progress, Result};
 use crate::lora::{LoraAdapter, LoraModule};
 use crate::spec::Parallel;
 use crate::weights::{Order, Slot, Weights};
-use crate::{Checkpoint, CheckpointError, GenerationDefaults, HfOverrides, Parts, TensorType, directory_config, names};
+use crate::{Checkpoint, CheckpointError, GenerationDefaults, HfOverrides, Parts, directory_config, names};
 
 /// The endings of tensors that hold the codes of a quantised weight, and the ending of that weight.
 const CODES: [(&str, &str); 3] = [(".qweight", ".weight"), (".weight_packed", ".weight"), ("_blocks", "")];
@@ -20,7 +21,6 @@ const ADVISED_WEIGHTS_PERCENT: u64 = 75;
 
 /// The flags that a model must fit. The default asks only that Millrace supports it.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Requirements {
     /// `--hf-overrides`.
     pub overrides: HfOverrides,
@@ -128,10 +128,10 @@ pub(super) fn unsupported(error: impl std::fmt::Display) -> HubError {
 
 /// A model of nothing but its config.
 fn described(dir: &Path, overrides: &HfOverrides) -> std::result::Result<Checkpoint, CheckpointError> {
-    let (config, extras, _) = directory_config::read(dir, crate::model_name(dir), overrides)?;
+    let (config, _) = directory_config::read(dir, crate::model_name(dir), overrides)?;
     let (text, generation) = (Err(String::new()), GenerationDefaults::default());
     let parts = Parts { config, text, generation, weights: Weights::default(), tokenizer_digest: [0; 32] };
-    Ok(Checkpoint::from_parts(dir, parts, extras, overrides))
+    Ok(Checkpoint::from_parts(dir, parts, overrides))
 }
 
 fn is_quantized(model: &Checkpoint) -> bool {
@@ -142,15 +142,7 @@ fn is_quantized(model: &Checkpoint) -> bool {
 /// The LM head may be tied, or absent from an embedding model.
 fn check_index(model: &Checkpoint, tensors: &[String]) -> std::result::Result<(), CheckpointError> {
     let group = |name: &str| name.split_once(".experts.").map_or(name, |(layer, _)| layer).to_owned();
-    let slot = Slot {
-        file: 0,
-        range: 0..0,
-        dtype: Ok(TensorType::F32),
-        shape: vec![0, 0],
-        order: Order::Canonical,
-        quantized: None,
-        codebook: None,
-    };
+    let slot = Slot { file: 0, range: 0..0, dtype: Ok(GgmlType::F32), shape: vec![0, 0], order: Order::Canonical, quantized: None };
     let canonical = |name: &String| {
         let weight = CODES.iter().find_map(|(codes, weight)| Some(format!("{}{weight}", name.strip_suffix(codes)?)));
         names::in_directory(&model.config, weight.unwrap_or_else(|| name.clone()), slot.clone())

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use bytesize::ByteSize;
-use millrace_memory::Limit;
+use millrace_host::Limit;
 
 use super::commit::{CONFIG, HubFile, PENDING_CONFIG};
 use super::{HubError, HubErrorKind, Requirements, Result};

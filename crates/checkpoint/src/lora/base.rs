@@ -29,7 +29,6 @@ pub struct LoraBase {
 
 /// Adds `x down^T up` to some outputs of a matmul.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct LoraDelta {
     /// The matmul's [`Linear::key`] or [`Weight::key`], or [`EMBEDDING_KEY`].
     pub key: u64,
@@ -241,10 +240,11 @@ fn of_mixer(mixer: &Mixer) -> Vec<Adaptable> {
             [&sparse.down, &sparse.query_up].into_iter().map(Adaptable::linear).chain(kv_up).collect()
         }
         // GGUF files order its value heads otherwise than the model that an adapter was trained on.
-        Mixer::DeltaNet(net) if net.shape.tiled => Vec::new(),
+        Mixer::DeltaNet(net) if net.recurrence.shape.tiled => Vec::new(),
         Mixer::DeltaNet(net) => {
             [&net.ordered_input()].into_iter().chain(net.low_rank.iter().flatten()).map(Adaptable::linear).collect()
         }
+        Mixer::Mamba2(mamba) => vec![Adaptable::linear(&mamba.input)],
         Mixer::ShortConv(conv) => vec![Adaptable::linear(&conv.input)],
         Mixer::Absent => Vec::new(),
     }

@@ -7,11 +7,12 @@ use std::collections::HashMap;
 use std::io::Cursor;
 use std::ops::Range;
 
+use millrace_ggml::GgmlType;
 use zip::{CompressionMethod, ZipArchive};
 
+use crate::CheckpointError;
 use crate::mapping::MappedFile;
 use crate::weights::{Order, Slot};
-use crate::{CheckpointError, TensorType};
 
 /// A tensor takes about 150 bytes of the pickle.
 const PICKLE_BYTES_MAX: usize = 32 << 20;
@@ -30,7 +31,7 @@ enum Object<'a> {
     /// Keys and values in turn.
     Dict(Vec<Id>),
     /// With the type and the bytes of an element.
-    Storage(Result<TensorType>, usize, Range<usize>),
+    Storage(Result<GgmlType>, usize, Range<usize>),
     Tensor(Box<Slot>),
     /// `None` or a boolean.
     Constant,
@@ -177,9 +178,9 @@ impl<'a> Machine<'a> {
             return Err(NO_STATE_DICT.into());
         };
         let (dtype, element_bytes) = match *class {
-            "FloatStorage" => (Ok(TensorType::F32), 4),
-            "HalfStorage" => (Ok(TensorType::F16), 2),
-            "BFloat16Storage" => (Ok(TensorType::BF16), 2),
+            "FloatStorage" => (Ok(GgmlType::F32), 4),
+            "HalfStorage" => (Ok(GgmlType::F16), 2),
+            "BFloat16Storage" => (Ok(GgmlType::BF16), 2),
             // The vocabulary maps of a draft head.
             "LongStorage" => (Err("I64".into()), 8),
             "BoolStorage" => (Err("BOOL".into()), 1),
@@ -206,7 +207,7 @@ impl<'a> Machine<'a> {
         let bytes_for = |sides: &[usize]| sides.iter().try_fold(*element_bytes, |product, side| product.checked_mul(*side));
         let start = bytes.start.checked_add(bytes_for(&[self.count(offset)?])?)?;
         let end = start.checked_add(bytes_for(&shape)?).filter(|end| *end <= bytes.end)?;
-        Some(Slot { file: 0, range: start..end, dtype: dtype.clone(), shape, order, quantized: None, codebook: None })
+        Some(Slot { file: 0, range: start..end, dtype: dtype.clone(), shape, order, quantized: None })
     }
 
     fn tensors(&self) -> Result<Vec<(String, Slot)>> {

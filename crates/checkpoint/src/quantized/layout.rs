@@ -17,11 +17,13 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 
+use millrace_ggml::GgmlType;
+
 use super::Code;
 use super::method::{Kind, MX_BLOCK, Method, NV_BLOCK, is_optional};
+use crate::CheckpointError;
 use crate::mapping::MappedFile;
 use crate::weights::{Order, Slot};
-use crate::{CheckpointError, TensorType};
 
 type Result<T> = std::result::Result<T, CheckpointError>;
 
@@ -135,8 +137,8 @@ fn swapped(shape: &[usize], transposed: bool) -> Vec<usize> {
 
 pub(super) fn type_name(slot: &Slot) -> &str {
     match &slot.dtype {
-        Ok(TensorType::F16) => "F16",
-        Ok(TensorType::BF16) => "BF16",
+        Ok(GgmlType::F16) => "F16",
+        Ok(GgmlType::BF16) => "BF16",
         Ok(_) => "F32",
         Err(name) => name,
     }
@@ -352,7 +354,7 @@ impl Tensors<'_> {
         }
         let (file, range) = (layout.codes.slot.file, 0..4 * layout.rows * columns);
         let quantized = Some(Arc::new(layout));
-        let slot = Slot { file, range, dtype: Ok(TensorType::F32), shape, order: Order::Canonical, quantized, codebook: None };
+        let slot = Slot { file, range, dtype: Ok(GgmlType::F32), shape, order: Order::Canonical, quantized };
         Ok((name.into(), slot))
     }
 

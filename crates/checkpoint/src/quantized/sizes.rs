@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use millrace_ggml::GgmlType;
 use millrace_types::layout::Dtype;
 
 use super::estimate;
@@ -11,7 +12,7 @@ use super::method::{Format, Method};
 use crate::gpu::GpuWeights;
 use crate::mapping::MappedFile;
 use crate::spec::Weight;
-use crate::{Checkpoint, CheckpointError, ModelSpec, TensorType, directory, directory_config};
+use crate::{Checkpoint, CheckpointError, ModelSpec, directory, directory_config};
 
 /// A GPU's kernels read so many neighbouring weights at a time.
 const UNIT: usize = 8;
@@ -39,10 +40,9 @@ impl Checkpoint {
     }
 
     /// The host memory of the n-gram tables that these ranks share.
-    #[doc(hidden)]
     pub fn ngram_table_bytes(&self, ranks: &[ModelSpec]) -> u64 {
         let bytes = |table: &Weight| {
-            let plain = || self.tensor_type(&table.name).unwrap_or(TensorType::BF16).bytes_for(&table.shape);
+            let plain = || self.tensor_type(&table.name).unwrap_or(GgmlType::BF16).bytes_for(&table.shape);
             self.packed_or_estimated_bytes(table).or_else(plain).unwrap_or(0) as u64
         };
         let tables: BTreeMap<_, _> =
@@ -51,7 +51,6 @@ impl Checkpoint {
     }
 
     /// Whether it is quantised and has no weight files, so that only their headers could tell its exact size.
-    #[doc(hidden)]
     pub fn needs_headers(&self) -> bool {
         !self.has_weights() && self.quantization().is_some()
     }
@@ -74,7 +73,7 @@ impl Checkpoint {
 
     /// The columns of a whole matrix that share a scale. `None` unless a row has several such groups.
     pub(crate) fn group_columns(&self, weight: &Weight) -> Option<usize> {
-        let of_codebook = || Some(self.weights.slot(&weight.name)?.codebook?.block().0);
+        let of_codebook = || Some(self.weights.slot(&weight.name)?.codebook()?.block().0);
         let of_gguf = || of_codebook().or_else(|| self.tensor_type(&weight.name).map(|stored| stored.block().0));
         self.format(weight).map(|format| format.group).or_else(of_gguf).filter(|group| (2..weight.shape[1]).contains(group))
     }
@@ -88,7 +87,7 @@ impl Checkpoint {
     }
 
     fn quantization(&self) -> Option<Method> {
-        directory_config::read(self.path(), String::new(), &self.overrides).ok()?.2
+        directory_config::read(self.path(), String::new(), &self.overrides).ok()?.1
     }
 }
 

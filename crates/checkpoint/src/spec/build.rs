@@ -13,47 +13,46 @@ use super::{
     Attention, AttentionShape, BranchNorms, GatedMlp, GeluMlp, Layer, Linear, LongRotary, Mixer, Mla, Mlp, ModelSpec, Moe, Norm,
     Parallel, Part, Placement, Rotary, Shard, Unit, Values, Weight,
 };
-use crate::extras::{LayerParts, MixerPart, MlpBiases, MlpPart};
 use crate::{
-    AttentionKind, Experts, Extras, GateUp, Grouped, LATENT_NORM_EPS, Latent, LongRope, MlpKind, ModelConfig, NormKind, Positions,
-    QkNorm, Rope,
+    AttentionKind, Experts, GateUp, Grouped, LATENT_NORM_EPS, Latent, LayerConfig, LayerMixer, LayerMlp, LongRope, MlpBiases,
+    MlpKind, ModelConfig, NormKind, Positions, QkNorm, Rope,
 };
 
 /// Beside this epsilon, 2^80, any mean square is rounded away, so that an RMS norm whose weights are its root changes no bit. Layers
 /// without an input norm get that one, and keep the kernels that fuse the norm into the matmul.
 const IDENTITY_EPS: f32 = (1u128 << 80) as f32;
 
-/// [`Extras::residual_scale`] costs no operation: the hidden state is kept divided by it, which an RMS norm does not notice if its
-/// epsilon is divided by the square. [`Extras::logit_scale`] goes into the weights of the last norm.
-pub(super) fn model(config: &ModelConfig, extras: &Extras) -> ModelSpec {
-    let root = Module { config, extras, prefix: String::new() };
+/// [`ModelConfig::residual_scale`] costs no operation: the hidden state is kept divided by it, which an RMS norm does not notice if its
+/// epsilon is divided by the square. [`ModelConfig::logit_scale`] goes into the weights of the last norm.
+pub(super) fn model(config: &ModelConfig) -> ModelSpec {
+    let root = Module { config, prefix: String::new() };
     let (model, table) = (root.child("model"), [config.vocab_size, config.hidden_size]);
-    let layers: Vec<Layer> = (0..config.layers).map(|index| model.child(&format!("layers.{index}")).layer(index)).collect();
+    let layers: Vec<Layer> = (0..config.layers.len()).map(|index| model.child(&format!("layers.{index}")).layer(index)).collect();
     let learned = config.positions == Positions::Learned;
     ModelSpec {
         vocab_size: config.vocab_size,
         hidden_size: config.hidden_size,
         max_positions: config.max_positions,
         embedding: linear([model.replicated("embed_tokens.weight", &table)], false),
-        embedding_scale: extras
+        embedding_scale: config
             .residual_scale
-            .map(|scale| extras.embedding_scale.unwrap_or(1.0) / scale)
-            .or(extras.embedding_scale),
+            .map(|scale| config.embedding_scale.unwrap_or(1.0) / scale)
+            .or(config.embedding_scale),
         positions: learned.then(|| model.replicated("embed_positions.weight", &[config.max_positions, config.hidden_size])),
         layer_embeddings: model.layer_embeddings(),
         hyper_connections: model.hyper_connections(),
         stream_gates: model.model_stream_gates(),
         shared_top_k: model.shared_top_k(),
-        ropes: ropes(config, extras),
-        attention: attention_shape(&config.attention, extras),
+        ropes: ropes(config),
+        attention: attention_shape(&config.attention),
         norm: model.final_norm(),
         head: (!config.tie_word_embeddings).then(|| linear([root.replicated("lm_head.weight", &table)], false)),
-        logit_softcap: extras.logit_softcap,
+        logit_softcap: config.logit_softcap,
         placement: Placement {
             rank: Parallel::SINGLE.rank(0),
             first_layer: 0,
-            model_layers: config.layers,
-            recurrent_layers: (0..config.layers).filter(|layer| layers[*layer].is_recurrent()).collect(),
+            model_layers: config.layers.len(),
+            recurrent_layers: (0..config.layers.len()).filter(|layer| layers[*layer].is_recurrent()).collect(),
             model_caches: None,
         },
         layers,
@@ -61,22 +60,22 @@ pub(super) fn model(config: &ModelConfig, extras: &Extras) -> ModelSpec {
 }
 
 /// The model's RoPE, then that of its sliding-window layers if they have their own.
-fn ropes(config: &ModelConfig, extras: &Extras) -> Vec<Rotary> {
+fn ropes(config: &ModelConfig) -> Vec<Rotary> {
     let Positions::Rotary(rope) = &config.positions else { return Vec::new() };
-    if extras.no_rope_layers.len() == config.layers {
+    if !config.has_rope() {
         return Vec::new();
     }
-    let dim = extras.rotated(config);
+    let dim = config.rotated();
     let plain =
         |rope: &Rope, dim| Rotary { inverse_frequencies: rope.inverse_frequencies(dim), long: None, scale: rope.turn_scale() };
     let long =
         |long: &LongRope| LongRotary { short_tokens: long.short_tokens, inverse_frequencies: long.rope.inverse_frequencies(dim) };
-    let scale = extras.rope_scale.map_or(rope.turn_scale(), |scale| scale as f32);
-    let own = Rotary { long: extras.long_rope.as_ref().map(long), scale, ..plain(rope, dim) };
-    [own].into_iter().chain(extras.window_rope.as_ref().map(|rope| plain(rope, extras.window_rotated(config)))).collect()
+    let scale = config.rope_scale.map_or(rope.turn_scale(), |scale| scale as f32);
+    let own = Rotary { long: config.long_rope.as_ref().map(long), scale, ..plain(rope, dim) };
+    [own].into_iter().chain(config.window_rope.as_ref().map(|rope| plain(rope, config.window_rotated()))).collect()
 }
 
-fn attention_shape(attention: &crate::Attention, extras: &Extras) -> AttentionShape {
+fn attention_shape(attention: &crate::Attention) -> AttentionShape {
     let latent_rank = match &attention.kind {
         AttentionKind::Grouped(_) => None,
         AttentionKind::Latent(latent) => Some(latent.rank),
@@ -86,8 +85,8 @@ fn attention_shape(attention: &crate::Attention, extras: &Extras) -> AttentionSh
         query_dim: attention.query_dim(),
         latent_rank,
         scale: attention.scale,
-        softcap: extras.attention_softcap,
-        chunked: extras.chunked_attention,
+        softcap: attention.softcap,
+        chunked: attention.chunked,
         first_position: 0,
     }
 }
@@ -95,44 +94,42 @@ fn attention_shape(attention: &crate::Attention, extras: &Extras) -> AttentionSh
 /// A place in the tree of names, such as `model.layers.3.mlp.`.
 struct Module<'a> {
     config: &'a ModelConfig,
-    extras: &'a Extras,
     prefix: String,
 }
 
 impl Module<'_> {
     /// Of the module `model`.
     fn final_norm(&self) -> Norm {
-        if self.extras.gated_streams.is_some() {
+        if self.config.gated_streams.is_some() {
             return self.identity_norm("norm");
         }
         let mut norm = self.norm("norm");
-        norm.weight.values = self.extras.logit_scale.map_or(Values::Stored, |scale| Values::Scaled((scale as f32).to_bits()));
+        norm.weight.values = self.config.logit_scale.map_or(Values::Stored, |scale| Values::Scaled((scale as f32).to_bits()));
         norm.eps *= self.merged_scale().powi(2);
         norm
     }
 
     fn layer(&self, index: usize) -> Layer {
-        let Self { config, extras, .. } = self;
-        let (LayerParts { mixer, rotary, mlp }, window) =
-            (extras.layer(config, index), config.attention.windows.get(index).copied().flatten());
-        let has_both = mixer != MixerPart::Absent && mlp != MlpPart::Absent;
-        let (mixer, output) = match mixer {
-            MixerPart::Attention => Some(self.child("self_attn").attention(index, rotary)),
-            MixerPart::DeltaNet if self.state_shape().kimi => Some(self.child("self_attn").kimi_delta_attention()),
-            MixerPart::DeltaNet => Some(self.child("linear_attn").delta_net()),
-            MixerPart::Mamba2(mamba) => Some(self.child("linear_attn").mamba2(mamba)),
-            MixerPart::ShortConv => Some(self.child("conv").short_conv()),
-            MixerPart::Absent => None,
+        let config = self.config;
+        let own = &config.layers[index];
+        let LayerConfig { window, kv_from, .. } = *own;
+        let rotary = config.rotates(own);
+        let (mixer, output) = match own.mixer {
+            LayerMixer::Attention => Some(self.child("self_attn").attention(own)),
+            LayerMixer::DeltaNet(net) if net.kimi => Some(self.child("self_attn").kimi_delta_attention(net)),
+            LayerMixer::DeltaNet(net) => Some(self.child("linear_attn").delta_net(net)),
+            LayerMixer::Mamba2(mamba) => Some(self.child("linear_attn").mamba2(mamba)),
+            LayerMixer::ShortConv(conv) => Some(self.child("conv").short_conv(conv)),
+            LayerMixer::Absent => None,
         }
         .unzip();
         let mixer = mixer.unwrap_or(Mixer::Absent);
-        let input_norm = |name: &str| match extras.no_input_norms {
+        let input_norm = |name: &str| match config.norm.skips_inputs {
             true => self.identity_norm(name),
             false => self.norm(name),
         };
-        let kv_from = extras.kv_source_of(config, index);
-        let sandwich = |name: &str| extras.sandwich_norms.then(|| self.norm(name));
-        let ngrams = self.child("ple").ngram_input(index);
+        let sandwich = |name: &str| config.norm.sandwich.then(|| self.norm(name));
+        let ngrams = self.child("ple").ngram_input(own);
         let mut caches = if kv_from.is_some() { Vec::new() } else { mixer.caches(window) };
         caches.extend(ngrams.as_ref().map(|ngrams| ngrams.cache()));
         Layer {
@@ -140,23 +137,23 @@ impl Module<'_> {
             caches,
             kv_from,
             mixer,
-            rope: rotary.then_some(usize::from(extras.window_rope.is_some() && window.is_some())),
+            rope: rotary.then_some(usize::from(config.window_rope.is_some() && window.is_some())),
             window,
             output,
             output_norm: sandwich("post_attention_layernorm"),
-            mlp_norm: input_norm(match extras.sandwich_norms {
-                _ if !has_both => "input_layernorm",
+            mlp_norm: input_norm(match config.norm.sandwich {
+                _ if !own.has_both_halves() => "input_layernorm",
                 true => "pre_feedforward_layernorm",
                 false => "post_attention_layernorm",
             }),
-            mlp: match mlp {
-                MlpPart::Dense => self.child("mlp").dense_mlp(self.mlp_width(index)),
-                MlpPart::Experts => Mlp::Moe(Box::new(self.mixture(index))),
-                MlpPart::Absent => Mlp::Absent,
+            mlp: match own.mlp {
+                LayerMlp::Dense => self.child("mlp").dense_mlp(self.mlp_width(own)),
+                LayerMlp::Experts | LayerMlp::HashedExperts => Mlp::Moe(Box::new(self.mixture(own))),
+                LayerMlp::Absent => Mlp::Absent,
             },
             mlp_output_norm: sandwich("post_feedforward_layernorm"),
             input: self.layer_input(index),
-            scale: extras.layer_scales.then(|| self.replicated("layer_scalar", &[1])),
+            scale: config.layer_scales.then(|| self.replicated("layer_scalar", &[1])),
             stream_mixes: self.stream_mixes(),
             stream_gates: self.layer_stream_gates(),
             ngrams,
@@ -164,19 +161,19 @@ impl Module<'_> {
     }
 
     /// The mixer and its output projection.
-    fn attention(&self, layer: usize, rotary: bool) -> (Mixer, Linear) {
+    fn attention(&self, layer: &LayerConfig) -> (Mixer, Linear) {
         if let Some(sparse) = self.sparse_attention(layer) {
             return sparse;
         }
         let attention = &self.config.attention;
         let (mixer, value_dim) = match &attention.kind {
             AttentionKind::Grouped(grouped) => {
-                let own = self.extras.window_heads.as_ref().filter(|_| attention.windows[layer].is_some()).unwrap_or(grouped);
-                let mut heads = self.grouped(own, layer, rotary);
-                if self.extras.kv_source_of(self.config, layer).is_some() {
+                let own = attention.window_heads.as_ref().filter(|_| layer.window.is_some()).unwrap_or(grouped);
+                let mut heads = self.grouped(own, layer);
+                if layer.kv_from.is_some() {
                     drop_keys_and_values(&mut heads);
                 }
-                match &self.extras.indexing {
+                match &attention.indexing {
                     Some(indexing) => (Mixer::SparseHeads(Box::new(self.sparse_heads(heads, indexing))), own.head_dim),
                     None => (Mixer::Attention(Box::new(heads)), own.head_dim),
                 }
@@ -186,12 +183,13 @@ impl Module<'_> {
         (mixer, linear([self.output("o_proj.weight", &[self.query_heads(value_dim)])], attention.output_bias))
     }
 
-    fn grouped(&self, grouped: &Grouped, layer: usize, rotary: bool) -> Attention {
+    fn grouped(&self, grouped: &Grouped, layer: &LayerConfig) -> Attention {
+        let rotary = self.config.rotates(layer);
         let Grouped { kv_heads, head_dim, .. } = *grouped;
-        let (attention, gated) = (&self.config.attention, self.extras.attention_gate);
+        let (attention, gated) = (&self.config.attention, self.config.attention.gated);
         let q = self.query_heads(if gated { 2 * head_dim } else { head_dim });
         let kv = Part { unit: Unit::KvHead, count: kv_heads, len: head_dim };
-        let keys_as_values = self.extras.keys_as_values.contains(&layer);
+        let keys_as_values = layer.keys_as_values;
         let qkv = match grouped.joined {
             true => vec![self.input("qkv_proj.weight", &[q, kv, kv])],
             false if keys_as_values => vec![self.input("q_proj.weight", &[q]), self.input("k_proj.weight", &[kv])],
@@ -201,7 +199,7 @@ impl Module<'_> {
         };
         let (eps, names) = (self.config.norm.eps, ["q_norm", "k_norm"]);
         let wide = |name: &str, part| Norm { weight: self.rows(&format!("{name}.weight"), &[part], &[]), bias: None, eps };
-        let (qk_norms, wide_qk_norms) = match grouped.norms.then_some(self.extras.qk_norm) {
+        let (qk_norms, wide_qk_norms) = match grouped.norms.then_some(attention.qk_norm) {
             Some(QkNorm::PerHead) => (Some(names.map(|name| self.rms_norm(name, head_dim, eps))), None),
             Some(QkNorm::Unweighted) if rotary => (Some(names.map(|name| self.constant_norm(name, head_dim, (1.0, eps)))), None),
             Some(QkNorm::AcrossHeads) => (None, Some([wide(names[0], q), wide(names[1], kv)])),
@@ -216,9 +214,9 @@ impl Module<'_> {
             qk_norms,
             wide_qk_norms,
             keys_as_values,
-            value_norm: self.extras.value_norm.then(|| self.constant_norm("v_norm", head_dim, (1.0, eps))),
-            query_scale: self.extras.query_scale.filter(|scale| scale.with_rope || !rotary),
-            sinks: self.extras.attention_sinks.then(|| self.rows("sinks", &[self.query_heads(1)], &[])),
+            value_norm: attention.value_norm.then(|| self.constant_norm("v_norm", head_dim, (1.0, eps))),
+            query_scale: attention.query_scale.filter(|scale| scale.with_rope || !rotary),
+            sinks: attention.sinks.then(|| self.rows("sinks", &[self.query_heads(1)], &[])),
         }
     }
 
@@ -228,7 +226,7 @@ impl Module<'_> {
             None => self.input("q_proj.weight", &queries),
             Some(rank) => self.replicated("q_a_proj.weight", &[rank, hidden]),
         };
-        let eps = self.extras.latent_norm_eps.unwrap_or(LATENT_NORM_EPS);
+        let eps = self.config.attention.latent_norm_eps.unwrap_or(LATENT_NORM_EPS);
         let query_up =
             |rank| (self.rms_norm("q_a_layernorm", rank, eps), linear([self.rows("q_b_proj.weight", &queries, &[rank])], false));
         let kv = self.replicated("kv_a_proj_with_mqa.weight", &[latent.rank + latent.turned_dim, hidden]);
@@ -239,19 +237,19 @@ impl Module<'_> {
             query_up: latent.query_rank.map(query_up),
             kv_norm: self.rms_norm("kv_a_layernorm", latent.rank, eps),
             kv_up: self.rows("kv_b_proj.weight", &[self.query_heads(latent.plain_dim + latent.value_dim)], &[latent.rank]),
-            query_scale: self.extras.query_scale,
+            query_scale: self.config.attention.query_scale,
         }
     }
 
-    fn mlp_width(&self, layer: usize) -> usize {
-        self.config.mlp.width * if self.extras.double_mlp_layers.contains(&layer) { 2 } else { 1 }
+    fn mlp_width(&self, layer: &LayerConfig) -> usize {
+        self.config.mlp.width * if layer.double_mlp { 2 } else { 1 }
     }
 
     /// Of a layer.
-    fn mixture(&self, layer: usize) -> Moe {
+    fn mixture(&self, layer: &LayerConfig) -> Moe {
         let experts = self.config.experts.as_ref().expect("the model has experts");
-        match self.extras.hashed_layers.contains(&layer) {
-            _ if self.extras.expert_branch => self.branches(experts, self.mlp_width(layer)),
+        match layer.mlp == LayerMlp::HashedExperts {
+            _ if experts.is_branch => self.branches(experts, self.mlp_width(layer)),
             true => self.child("mlp").hashed_moe(experts),
             false => self.child("mlp").moe(experts),
         }
@@ -269,11 +267,12 @@ impl Module<'_> {
 
     /// One that every token goes through.
     fn gated(&self, width: usize) -> GatedMlp {
-        self.gated_with(width, self.extras.mlp_biases() != MlpBiases::None)
+        self.gated_with(width, self.config.mlp.biases != MlpBiases::None)
     }
 
     fn gated_with(&self, width: usize, biased: bool) -> GatedMlp {
-        let (Extras { gate_up: stored, activation, .. }, one) = (self.extras, channels(width, 1));
+        let crate::Mlp { gate_up: stored, activation, .. } = &self.config.mlp;
+        let one = channels(width, 1);
         let names: &[&str] = match stored {
             GateUp::Separate => &["gate_proj.weight", "up_proj.weight"],
             GateUp::Concatenated | GateUp::Interleaved => &["gate_up_proj.weight"],
@@ -285,7 +284,7 @@ impl Module<'_> {
     }
 
     fn moe(&self, experts: &Experts) -> Moe {
-        let (count, hidden, biases) = (experts.count, self.config.hidden_size, self.extras.mlp_biases());
+        let (count, hidden, biases) = (experts.count, self.config.hidden_size, self.config.mlp.biases);
         let projection = |name: &str, shape: [usize; 2]| linear([self.replicated(name, &shape)], biases != MlpBiases::None);
         let latent =
             |width| [projection("fc1_latent_proj.weight", [width, hidden]), projection("fc2_latent_proj.weight", [hidden, width])];
@@ -294,15 +293,13 @@ impl Module<'_> {
             router: self.replicated("gate.weight", &[count, hidden]),
             router_bias: (biases == MlpBiases::All).then(|| self.replicated("gate.bias", &[count])),
             score_bias: experts.router.bias.then(|| self.replicated("gate.e_score_correction_bias", &[count])),
-            experts: (0..count).map(|index| self.expert(index, experts.width)).collect(),
-            sqrt_softplus: self.extras.sqrt_softplus_scores,
+            experts: (0..count).map(|index| self.expert(index, experts)).collect(),
             token_experts: None,
             first_expert: 0,
             omitted_experts: 0,
-            latent: self.extras.expert_latent.map(latent),
+            latent: experts.latent_width.map(latent),
             shared: (experts.shared_width > 0).then(|| self.child("shared_experts").gated(experts.shared_width)),
-            shared_gate: self.extras.shared_expert_gate.then(|| self.replicated("shared_expert_gate.weight", &[1, hidden])),
-            weighted_input: self.extras.weighted_expert_input,
+            shared_gate: experts.shared_gate.then(|| self.replicated("shared_expert_gate.weight", &[1, hidden])),
             expert_scales: None,
             branch_norms: None,
         }
@@ -330,9 +327,10 @@ impl Module<'_> {
         }
     }
 
-    fn expert(&self, index: usize, width: usize) -> GatedMlp {
-        let mut expert = self.child(&format!("experts.{index}")).gated_with(width, self.extras.mlp_biases() == MlpBiases::All);
-        if let Some(latent) = self.extras.expert_latent {
+    fn expert(&self, index: usize, experts: &Experts) -> GatedMlp {
+        let mut expert =
+            self.child(&format!("experts.{index}")).gated_with(experts.width, self.config.mlp.biases == MlpBiases::All);
+        if let Some(latent) = experts.latent_width {
             expert.gate_up.weights.iter_mut().for_each(|weight| weight.shape[1] = latent);
             expert.down.weights[0].shape[0] = latent;
         }
@@ -348,7 +346,7 @@ impl Module<'_> {
         let bias = (norm.kind == NormKind::Layer).then(|| self.replicated(&format!("{name}.bias"), &[hidden_size]));
         Norm {
             bias,
-            ..self.rms_norm(name, hidden_size, self.extras.residual_scale.map_or(norm.eps, |scale| norm.eps / scale.powi(2)))
+            ..self.rms_norm(name, hidden_size, self.config.residual_scale.map_or(norm.eps, |scale| norm.eps / scale.powi(2)))
         }
     }
 

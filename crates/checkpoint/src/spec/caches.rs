@@ -1,13 +1,13 @@
 //! What a layer keeps from step to step: recurrent states, and entries for its tokens. `page_map` says where they are in a block.
 
-use millrace_types::layout::{KvCacheDtype, KvParts};
+use millrace_types::layout::{KvDtype, KvParts};
 
-use super::build::recurrent::{conv_channels, single_channels, value_heads};
+use super::build::recurrent::{delta_channels, mamba_channels, single_channels, value_heads};
 use super::{Layer, Mixer, ModelSpec, Part};
+use crate::StateShape;
 
 /// One of a layer's caches.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Cache {
     /// Each block has one: that after its last computed token.
     State(State),
@@ -17,7 +17,6 @@ pub enum Cache {
 
 /// A recurrent state, which is f32 whatever the KV dtype. The count of the tokens that it has seen follows it in four bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct State {
     /// Its numbers, in order. Ranks divide each part as they divide that of a weight.
     pub parts: Vec<Part>,
@@ -25,7 +24,6 @@ pub struct State {
 
 /// A cache that grows with its sequence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Entries {
     /// What an entry has for each head.
     pub parts: KvParts,
@@ -76,7 +74,7 @@ impl Cache {
     }
 
     /// Its bytes in one block, without padding.
-    pub fn block_bytes(&self, block_tokens: usize, dtype: KvCacheDtype) -> usize {
+    pub fn block_bytes(&self, block_tokens: usize, dtype: KvDtype) -> usize {
         match self {
             Self::State(state) => state.bytes(),
             Self::Entries(entries) => block_tokens / entries.tokens_per_entry * entries.bytes(dtype),
@@ -93,7 +91,7 @@ impl State {
 
 impl Entries {
     /// Bytes of one entry.
-    pub const fn bytes(&self, dtype: KvCacheDtype) -> usize {
+    pub const fn bytes(&self, dtype: KvDtype) -> usize {
         self.parts.count() * self.heads * dtype.vector_bytes(self.dim)
     }
 }
@@ -108,13 +106,17 @@ impl Mixer {
             Self::Sparse(sparse) => sparse.caches(),
             Self::SparseHeads(sparse) => sparse.caches(),
             Self::ShortConv(conv) => vec![Cache::state(vec![single_channels(conv.channels()); conv.taps() - 1])],
-            Self::DeltaNet(net) => {
-                let mut parts = value_heads(&net.shape, net.shape.key_dim * net.shape.value_dim);
-                (1..net.shape.conv_taps).for_each(|_| parts.extend(conv_channels(&net.shape)));
-                vec![Cache::state(parts)]
-            }
+            Self::DeltaNet(net) => vec![recurrent_state(&net.recurrence.shape, delta_channels)],
+            Self::Mamba2(mamba) => vec![recurrent_state(&mamba.recurrence.shape, mamba_channels)],
         }
     }
+}
+
+/// The matrices of all value heads, then the last inputs of the convolution over `channels`.
+fn recurrent_state(shape: &StateShape, channels: fn(&StateShape) -> Vec<Part>) -> Cache {
+    let mut parts = value_heads(shape, shape.key_dim * shape.value_dim);
+    parts.extend(channels(shape).repeat(shape.conv_taps - 1));
+    Cache::state(parts)
 }
 
 impl Layer {

@@ -7,7 +7,6 @@ use super::{Linear, ModelSpec, Norm, ParallelError, Rank, Weight};
 
 /// At position `p` a head takes token `p` and the hidden state at `p - 1`, and predicts token `p + 1`. Nothing attends to position 0.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub struct HeadSpec {
     /// Its layers, of which only the first has a cache, and its final norm. Without [`ModelSpec::head`] it uses the model's LM head.
     pub decoder: ModelSpec,
@@ -31,14 +30,12 @@ pub struct HeadSpec {
 
 /// From the tapped hidden states of a token to the one that the head takes.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub enum Combine {
     /// There is one, which goes through the model's final norm.
     FinalNorm,
     /// There is one, with all its residual streams.
     Streams,
     /// `projection(norm(all))`, where each first goes through its own norm, if there are any.
-    #[non_exhaustive]
     Projection {
         /// Of all together.
         norm: Option<Box<Norm>>,
@@ -51,14 +48,12 @@ pub enum Combine {
 
 /// What the first layer takes.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub enum HeadInput {
     /// MTP (arXiv 2412.19437, section 2.2): a projection of both side by side.
     Projected(Linear),
     /// DeepSeek-V4: a projection of the embedding is added to a projection of each stream.
     Summed([Linear; 2]),
     /// EAGLE-3 (arXiv 2503.01840): attention takes both side by side, and is added to the hidden state.
-    #[non_exhaustive]
     Concatenated {
         /// To the hidden state after its norm.
         normed_residual: bool,
@@ -67,7 +62,6 @@ pub enum HeadInput {
 
 /// The pages that a head adds to each block of a model. They have the size of the model's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct HeadLayout {
     /// Of its decoder.
     pub kv: KvLayout,

@@ -4,7 +4,6 @@ use super::{Linear, Norm, Weight};
 
 /// The gated streams of a model.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub struct StreamGates {
     /// How many streams.
     pub count: usize,
@@ -15,7 +14,6 @@ pub struct StreamGates {
 /// A sublayer's input is the mean of `sigmoid(up(silu(latent / streams))) * norm(stream)`. Each stream then gains the sublayer's
 /// output times `2 * sigmoid(logit / streams)`. Every rank has all of it.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub struct StreamGate {
     /// Of each stream by itself, with weights for all.
     pub norm: Norm,

@@ -2,7 +2,7 @@
 //!
 //! `gpu` fills these in for a whole node.
 
-use millrace_types::layout::{Dtype, KvCacheDtype, KvDtype, KvLayout, KvParts};
+use millrace_types::layout::{Dtype, KvDtype, KvLayout, KvParts};
 
 use super::{Cache, Layer, ModelSpec};
 
@@ -14,7 +14,6 @@ const LONE_PROMPT_TOKENS: usize = 2048;
 
 /// The largest step of a node.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct GpuStep {
     /// Its tokens.
     pub tokens: usize,
@@ -36,7 +35,6 @@ impl GpuStep {
 
 /// Device memory of a model besides its KV pool.
 #[derive(Clone, Copy, Debug, Default)]
-#[non_exhaustive]
 pub struct GpuNeeds {
     /// The weights.
     pub weight_bytes: u64,
@@ -74,7 +72,7 @@ impl GpuNeeds {
     /// which rules out a latent.
     pub fn flash_takes(layout: KvLayout, capability: i32) -> bool {
         layout.parts == KvParts::KeysValues
-            && Self::flash_takes_heads(layout.vector_len().into(), gathered_as(layout.cache_dtype()), capability)
+            && Self::flash_takes_heads(layout.head_dim.into(), gathered_as(layout.dtype), capability)
     }
 
     /// The same for keys and values of `head_dim` numbers in `dtype`. The limits are those of `mha_fwd` in `flash_api.cpp`.
@@ -90,7 +88,7 @@ impl GpuNeeds {
 
     /// With `--kv-offload`, where the GPU has so many layers.
     #[must_use]
-    pub fn with_kv_offload(self, layers: usize) -> Self {
+    pub(crate) fn with_kv_offload(self, layers: usize) -> Self {
         Self { context_factor: layers.div_ceil(2) as u64, ..self }
     }
 
@@ -106,13 +104,13 @@ impl GpuNeeds {
 }
 
 /// The type of the context that prefill attention gathers from a pool.
-fn gathered_as(dtype: KvCacheDtype) -> KvDtype {
-    if let KvCacheDtype::Plain(dtype) = dtype { dtype } else { KvDtype::Bf16 }
+fn gathered_as(dtype: KvDtype) -> KvDtype {
+    if dtype == KvDtype::Fp8 { KvDtype::Bf16 } else { dtype }
 }
 
 /// A layer with a window gathers only that, so a model that has no others needs no more for a longer context.
 fn context_factor(spec: &ModelSpec) -> u64 {
-    let bytes = |cache: &Cache| cache.block_bytes(spec.max_positions, KvDtype::Bf16.into()) as u64;
+    let bytes = |cache: &Cache| cache.block_bytes(spec.max_positions, KvDtype::Bf16) as u64;
     let caches = || spec.layers.iter().flat_map(|layer| &layer.caches);
     // A block has about as many bytes of each state as of each layer's entries, and a long context needs only the last states.
     if spec.layers.iter().any(Layer::is_recurrent) {

@@ -28,7 +28,7 @@ impl ModelSpec {
     pub fn kv_offload_obstacle(&self) -> Option<&'static str> {
         let any = |has: &dyn Fn(&Layer) -> bool| self.layers.iter().any(has);
         let attends = |layer: &Layer| matches!(layer.mixer, Mixer::Attention(_) | Mixer::Mla(_));
-        let bytes = |layer: &Layer| Vec::from_iter(layer.caches.iter().map(|cache| cache.block_bytes(1, KvDtype::Bf16.into())));
+        let bytes = |layer: &Layer| Vec::from_iter(layer.caches.iter().map(|cache| cache.block_bytes(1, KvDtype::Bf16)));
         let obstacles = [
             (any(&Layer::is_recurrent), "recurrent layers"),
             (self.is_sparse(), "sparse attention"),

@@ -30,7 +30,6 @@ pub struct KvShard {
 
 /// Neighbouring bytes of a page that one rank works on.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct PageRun {
     /// Where they are in the whole page.
     pub host: Range<usize>,
@@ -46,7 +45,6 @@ pub struct PageRun {
 
 /// The entries of which a run has one vector each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct RunEntries {
     /// The block's index of the first.
     pub first: usize,
@@ -92,7 +90,7 @@ impl KvShard {
         let is_whole = rank.parallel.world() == 1 && is_plain && !caches().any(slides);
         let (mut places, mut slot_bytes) = (Vec::new(), [0; 2]);
         for cache in caches() {
-            let bytes = cache.block_bytes(whole.block_tokens.into(), whole.cache_dtype()).next_multiple_of(CACHE_ALIGN);
+            let bytes = cache.block_bytes(whole.block_tokens.into(), whole.dtype).next_multiple_of(CACHE_ALIGN);
             let end = &mut slot_bytes[usize::from(slides(cache))];
             places.push((slides(cache), *end));
             *end += if is_whole { whole.cell_bytes() } else { bytes };
@@ -110,8 +108,8 @@ impl KvShard {
         }
         let (bytes, least) = (self.slot_bytes(), KvLayout { parts: KvParts::Latent, kv_heads: 1, ..self.whole });
         let layers = bytes.div_ceil(least.cell_bytes()).max(1);
-        let of = |numbers| KvLayout { layers: (versions * layers) as u16, ..least }.with_vector_len(numbers);
-        (1..least.vector_len()).map(of).find(|own| own.block_bytes() >= versions * bytes).unwrap_or(of(least.vector_len()))
+        let of = |head_dim| KvLayout { layers: (versions * layers) as u16, head_dim, ..least };
+        (1..least.head_dim).map(of).find(|own| own.block_bytes() >= versions * bytes).unwrap_or(of(least.head_dim))
     }
 
     /// The layout that it was made for.
@@ -205,7 +203,7 @@ impl PageRun {
 
 /// Of one of a cache's pages: one run for the keys of each head, then one for its values.
 fn entry_runs(rank: Rank, (placed, entries): (&CachePages, &Entries), page: usize, whole: KvLayout) -> Vec<PageRun> {
-    let (total, vector) = (entries.heads, whole.cache_dtype().vector_bytes(entries.dim));
+    let (total, vector) = (entries.heads, whole.dtype.vector_bytes(entries.dim));
     let (bytes, replicas) = (placed.page_entries * vector, (rank.parallel.tensor / total).max(1));
     let runs = (0..entries.parts.count()).flat_map(|part| rank.kv_heads(total).map(move |head| part * total + head));
     let run = |(index, run): (usize, usize)| PageRun {

@@ -5,7 +5,6 @@ use crate::Activation;
 
 /// A token's inputs of all layers: `norm(projection(embedding)) + table_scale * table[token]`.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub struct LayerEmbeddings {
     /// `[at least vocab, layers * width]`.
     pub table: Linear,
@@ -19,7 +18,6 @@ pub struct LayerEmbeddings {
 
 /// `hidden += output_norm(output(activation(gate(input_norm(hidden))) * input))`. Every rank computes all of it.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub struct LayerInput {
     /// Where `input` begins among a token's [`LayerEmbeddings`].
     pub offset: usize,

@@ -1,6 +1,6 @@
 //! The weights of a spec as one list.
 
-use super::{Attention, GatedMlp, Layer, Linear, Mixer, Mlp, ModelSpec, Norm, Weight};
+use super::{Attention, GatedMlp, Layer, Linear, Mixer, Mlp, ModelSpec, Norm, Recurrence, Weight};
 
 impl ModelSpec {
     /// Every tensor that the model needs, once, layer by layer. Of the ranks, only the leader needs those outside the layers.
@@ -68,14 +68,20 @@ impl Mixer {
                 all.extend(down.chain(mla.kv_norm.tensors()).chain([&mla.kv_up]));
             }
             Self::DeltaNet(net) => {
-                all.extend(net.input.tensors().chain([&net.conv, &net.a_log, &net.dt_bias]).chain(net.norm.tensors()));
-                all.extend(net.conv_bias.iter().chain(&net.skip));
+                all.extend(net.input.tensors().chain(net.recurrence.tensors()));
                 all.extend(net.low_rank.iter().flatten().flat_map(Linear::tensors));
             }
+            Self::Mamba2(mamba) => all.extend(mamba.input.tensors().chain(mamba.recurrence.tensors()).chain([&mamba.skip])),
             Self::ShortConv(conv) => all.extend(conv.input.tensors().chain([&conv.conv]).chain(&conv.conv_bias)),
             Self::Sparse(sparse) => sparse.list(all),
             Self::Absent => {}
         }
+    }
+}
+
+impl Recurrence {
+    fn tensors(&self) -> impl Iterator<Item = &Weight> {
+        [&self.conv, &self.a_log, &self.dt_bias].into_iter().chain(self.norm.tensors()).chain(&self.conv_bias)
     }
 }
 

@@ -13,7 +13,6 @@ const EXCERPT_VALUE: f32 = 0.02;
 ///
 /// The ranks of a host share the table, and those of a stage divide the convolution's channels.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub struct NgramInput {
     /// As the configuration gives it; see [`Checkpoint::ngram_hash`](crate::Checkpoint::ngram_hash).
     pub hash: NgramHash,
@@ -37,7 +36,6 @@ pub struct NgramInput {
 
 /// A head's row is `offset + hash % size`. The hash is the XOR of each token of its n-gram times that token's multiplier.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct NgramHash {
     /// For a token, then for each before it.
     pub multipliers: Vec<i64>,
@@ -76,7 +74,6 @@ impl NgramInput {
 
 impl Weight {
     /// Whether it is an [`NgramInput::table`], which stays in host memory.
-    #[doc(hidden)]
     pub fn is_ngram_table(&self) -> bool {
         self.name.ends_with(".ngram_embedding.weight")
     }
@@ -84,7 +81,6 @@ impl Weight {
 
 impl ModelSpec {
     /// The n-gram tables of its layers.
-    #[doc(hidden)]
     pub fn ngram_tables(&self) -> impl Iterator<Item = &Weight> {
         self.layers.iter().flat_map(|layer| &layer.ngrams).map(|ngrams| &ngrams.table)
     }

@@ -7,7 +7,7 @@
 
 use std::ops::Range;
 
-use millrace_types::layout::{KvCacheDtype, KvLayout, Windows};
+use millrace_types::layout::{KvDtype, KvLayout, Windows};
 
 use super::{Cache, ModelSpec};
 
@@ -25,7 +25,6 @@ pub struct PageMap {
 
 /// A cache and its pages. A page of entries is `[parts, heads, page_entries]` vectors, then padding.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct CachePages {
     /// As the whole model has it.
     pub cache: Cache,
@@ -39,7 +38,6 @@ pub struct CachePages {
 
 /// Bytes of one block, by how long a sequence keeps them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct BlockBytes {
     /// Entries that stay.
     pub full: usize,
@@ -60,7 +58,7 @@ impl ModelSpec {
                 let count = page_count(&cache, layout).expect("the layout is that of the model");
                 let block_entries = cache.entries().map_or(1, |entries| block_tokens / entries.tokens_per_entry);
                 let pages = if is_shared { first..first + 1 } else { end..end + count };
-                let taken = if is_shared { shared_bytes(&cache, block_tokens, layout.cache_dtype()) } else { 0 };
+                let taken = if is_shared { shared_bytes(&cache, block_tokens, layout.dtype) } else { 0 };
                 end = pages.end;
                 caches.push(CachePages { cache, pages, page_entries: block_entries / count, offset });
                 offset += taken;
@@ -98,7 +96,7 @@ impl ModelSpec {
                 Cache::State(_) => &mut all.state,
                 _ if cache.window().is_some_and(|window| window < self.max_positions) => &mut all.window,
                 _ => &mut all.full,
-            } += versions * cache.block_bytes(layout.block_tokens.into(), layout.cache_dtype());
+            } += versions * cache.block_bytes(layout.block_tokens.into(), layout.dtype);
         }
         all
     }
@@ -139,14 +137,14 @@ impl PageMap {
     /// Whether every cache has one page, and attention kernels read every page of entries in the shape that the layout states.
     pub fn is_plain(&self) -> bool {
         let KvLayout { parts, kv_heads, .. } = self.layout;
-        let stated = (parts, kv_heads.into(), self.layout.vector_len().into(), false);
+        let stated = (parts, kv_heads.into(), self.layout.head_dim.into(), false);
         let mut all = self.caches.iter().filter_map(|placed| placed.cache.entries()).peekable();
         all.peek().is_some() && all.all(|entries| (entries.parts, entries.heads, entries.dim, entries.gathered) == stated)
     }
 
     /// The type of the entries.
-    pub fn dtype(&self) -> KvCacheDtype {
-        self.layout.cache_dtype()
+    pub fn dtype(&self) -> KvDtype {
+        self.layout.dtype
     }
 
     /// The first cache in each page.
@@ -163,7 +161,7 @@ impl CachePages {
 }
 
 /// What a cache takes of a page that it shares.
-pub(super) fn shared_bytes(cache: &Cache, block_tokens: usize, dtype: KvCacheDtype) -> usize {
+pub(super) fn shared_bytes(cache: &Cache, block_tokens: usize, dtype: KvDtype) -> usize {
     cache.block_bytes(block_tokens, dtype).next_multiple_of(SHARED_ALIGN)
 }
 
@@ -173,7 +171,7 @@ pub(super) fn page_count(cache: &Cache, layout: KvLayout) -> Option<usize> {
         Cache::State(state) => (state.bytes() <= layout.cell_bytes()).then_some(1),
         Cache::Entries(entries) => {
             let block_entries = usize::from(layout.block_tokens) / entries.tokens_per_entry;
-            let fitting = (layout.cell_bytes() / entries.bytes(layout.cache_dtype())).min(block_entries);
+            let fitting = (layout.cell_bytes() / entries.bytes(layout.dtype)).min(block_entries);
             (1..=fitting).rev().find(|each| block_entries.is_multiple_of(*each)).map(|each| block_entries / each)
         }
     }

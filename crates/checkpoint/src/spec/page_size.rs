@@ -4,7 +4,7 @@
 //! within that, because a long sequence has little but the first and a short one mostly the second. The choice is part of the
 //! fingerprint, so it must not change for a model that a release has served.
 
-use millrace_types::layout::{KvCacheDtype, KvDtype, KvLayout, KvParts};
+use millrace_types::layout::{KvDtype, KvLayout, KvParts};
 
 use super::page_map::{page_count, shared_bytes};
 use super::{Cache, ModelSpec};
@@ -31,7 +31,7 @@ const VECTOR_LEN_MAX: usize = 1 << 14;
 /// The distinct caches of a model, and how many it has of each.
 struct Census {
     caches: Vec<(Cache, usize)>,
-    dtype: KvCacheDtype,
+    dtype: KvDtype,
     /// Copies of all pages in a block.
     versions: usize,
 }
@@ -51,7 +51,7 @@ impl ModelSpec {
     /// vectors of a few bytes, it is the one with the least padding.
     ///
     /// A checkpoint's is [`crate::Checkpoint::kv_layout`].
-    pub fn kv_layout(&self, dtype: KvCacheDtype, block_tokens: u16) -> KvLayout {
+    pub fn kv_layout(&self, dtype: KvDtype, block_tokens: u16) -> KvLayout {
         let census = Census::of(self, dtype);
         if self.layers.iter().any(|layer| self.shares_page(&layer.caches)) {
             return census.shared(self, block_tokens.max(1).into());
@@ -61,7 +61,7 @@ impl ModelSpec {
 }
 
 impl Census {
-    fn of(spec: &ModelSpec, dtype: KvCacheDtype) -> Self {
+    fn of(spec: &ModelSpec, dtype: KvDtype) -> Self {
         let mut caches: Vec<(Cache, usize)> = Vec::new();
         for cache in spec.layers.iter().flat_map(|layer| &layer.caches) {
             match caches.iter_mut().find(|(known, _)| known == cache) {
@@ -78,7 +78,7 @@ impl Census {
         let (parts, heads, dim, _) = shape(&self.caches.first()?.0)?;
         let layers = (self.versions * self.caches.iter().map(|(_, count)| count).sum::<usize>()).try_into().ok()?;
         let (kv_heads, head_dim) = (heads.try_into().ok()?, dim.try_into().ok()?);
-        let layout = KvLayout { layers, parts, kv_heads, head_dim, block_tokens, dtype: KvDtype::F32 }.with_dtype(self.dtype);
+        let layout = KvLayout { layers, parts, kv_heads, head_dim, block_tokens, dtype: self.dtype };
         self.caches.iter().all(|(cache, _)| shape(cache) == Some((parts, heads, dim, 1))).then_some(layout)
     }
 
@@ -152,10 +152,7 @@ impl Census {
         let fits = |dim: &usize| page_bytes(*dim) >= bytes && page_bytes(*dim).is_multiple_of(PAGE_ALIGN);
         let head_dim = (too_short.saturating_sub(2).max(1)..=VECTOR_LEN_MAX).find(fits)? as u16;
         let (kv_heads, block_tokens) = (heads.try_into().ok()?, tokens.try_into().ok()?);
-        Some(
-            KvLayout { layers: 0, parts: KvParts::Latent, kv_heads, head_dim, block_tokens, dtype: KvDtype::F32 }
-                .with_dtype(self.dtype),
-        )
+        Some(KvLayout { layers: 0, parts: KvParts::Latent, kv_heads, head_dim, block_tokens, dtype: self.dtype })
     }
 
     /// `None` if a cache does not fit such pages, or a block would have too many.

@@ -6,7 +6,6 @@ use super::{Attention, Cache, Layer, Mixer, Mlp, ModelSpec};
 
 /// How a model is divided between the ranks of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Parallel {
     /// Ranks that share each layer.
     pub tensor: usize,
@@ -20,7 +19,6 @@ pub struct Parallel {
 
 /// One of the ranks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Rank {
     /// All ranks.
     pub parallel: Parallel,
@@ -34,7 +32,6 @@ pub struct Rank {
 
 /// Where a spec's layers are in the whole model.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Placement {
     /// Whose part it is.
     pub rank: Rank,
@@ -50,7 +47,6 @@ pub struct Placement {
 
 /// Sizes that a model does not allow.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum ParallelError {
     /// The layers cannot be split between so many ranks.
     #[error("--tensor-parallel-size {size} {reason}; use {}", one_of(sizes))]
@@ -271,10 +267,10 @@ impl Mixer {
             Self::Attention(attention) => attention.obstacle(size),
             Self::SparseHeads(sparse) => sparse.attention.obstacle(size),
             Self::Mla(_) | Self::Absent => None,
-            Self::DeltaNet(net) if net.shape.mamba.is_some() => undivided(size, net.shape.key_heads, "Mamba groups"),
+            Self::Mamba2(mamba) => undivided(size, mamba.recurrence.shape.key_heads, "Mamba groups"),
             Self::ShortConv(conv) => undivided(size, conv.channels(), "convolution channels"),
             Self::Sparse(sparse) => undivided(size, sparse.compressed()?.groups, "output groups (o_groups)"),
-            Self::DeltaNet(net) => undivided(size, net.shape.key_heads, "linear-attention key heads"),
+            Self::DeltaNet(net) => undivided(size, net.recurrence.shape.key_heads, "linear-attention key heads"),
         }
     }
 }

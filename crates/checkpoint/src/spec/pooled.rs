@@ -10,7 +10,6 @@ use crate::Indexing;
 
 /// Attention with keys and values for each KV head, over the groups that its indexer chooses and the unfinished one.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub struct SparseHeads {
     /// It is gated, and has norms of each query head and key head.
     pub attention: Attention,
@@ -22,7 +21,6 @@ pub struct SparseHeads {
 
 /// A group's key is the norm of its tokens' mean, rotated by its first position. Its score is the sum over heads of `relu(query . key)`.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub struct MeanIndexer {
     /// Heads and their size.
     pub shape: Indexing,
@@ -38,7 +36,6 @@ pub struct MeanIndexer {
 
 /// A softmax over the gates of a group's tokens weighs their keys, element by element.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub struct GatedPool {
     /// A token's key, then its gates.
     pub input: Linear,

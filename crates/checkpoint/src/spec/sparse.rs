@@ -4,12 +4,10 @@ use super::{Cache, GatedPool, Layer, Linear, Mixer, ModelSpec, Norm, Weight};
 use crate::{Compress, Indexing, Latent, Streams};
 
 /// Tokens of a step that an indexer scores at a time on a GPU. Their scores are all that grows with the context in a sparse layer.
-#[doc(hidden)]
 pub const INDEX_SCORE_TOKENS: usize = 256;
 
 /// Attention of all heads over one cached vector for each token or each few tokens, of which a token reads some.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub struct SparseAttention {
     /// Query heads.
     pub heads: usize,
@@ -35,7 +33,6 @@ pub struct SparseAttention {
 
 /// What [`SparseAttention`] attends to.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub enum SparseKeys {
     /// MLA's latents, with [`Mla::kv_up`](super::Mla::kv_up).
     Latent(Weight),
@@ -45,7 +42,6 @@ pub enum SparseKeys {
 
 /// A vector is both key and value, so the output is rotated back by the query's position. Queries have an RMS norm without weights.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub struct CompressedKeys {
     /// Tokens that a token sees uncompressed, its own included.
     pub window: usize,
@@ -61,7 +57,6 @@ pub struct CompressedKeys {
 
 /// Pools each run of tokens into one entry: a softmax over their gates weighs their values, element by element.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub struct Compressor {
     /// Tokens of a run, and runs of an entry.
     pub shape: Compress,
@@ -75,7 +70,6 @@ pub struct Compressor {
 
 /// An entry's score is the sum over heads of `weight * relu(query . key)`.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub struct Indexer {
     /// Heads and their size.
     pub shape: Indexing,
@@ -89,7 +83,6 @@ pub struct Indexer {
 
 /// The keys of an [`Indexer`].
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub enum IndexKeys {
     /// A projection and its norm. RoPE rotates the first elements of a head.
     PerToken(Linear, Norm),
@@ -101,7 +94,6 @@ pub enum IndexKeys {
 
 /// The hyper-connections of a model.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub struct HyperConnections {
     /// Streams, and how they are normalised.
     pub shape: Streams,
@@ -113,7 +105,6 @@ pub struct HyperConnections {
 
 /// From the norm of all streams: their weights in a sublayer's input, the weights of its output in each, and the matrix that mixes them.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub struct StreamMix {
     /// `[streams + streams + streams * streams, streams * hidden]`.
     pub projection: Weight,

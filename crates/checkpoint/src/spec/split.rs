@@ -5,13 +5,14 @@
 
 use std::ops::Range;
 
+use millrace_ggml::QUANT_BLOCK;
+
 use super::build::recurrent::single_channels;
 use super::build::{channels, gate_up_rows};
 use super::{
-    Attention, Axis, Cache, Cut, GatedMlp, Layer, Linear, Mixer, Mlp, ModelSpec, Moe, ParallelError, Part, Placement, Rank, Shard,
-    Unit, Weight,
+    Attention, Axis, Cache, Cut, GatedMlp, Layer, Linear, Mixer, Mlp, ModelSpec, Moe, ParallelError, Part, Placement, Rank,
+    Recurrence, Shard, Unit, Weight,
 };
-use crate::QUANT_BLOCK;
 
 /// An MLP is cut between quantisation blocks if that leaves each rank so many. With fewer, the shares would be too unequal.
 const RANK_BLOCKS_MIN: usize = 4;
@@ -95,12 +96,14 @@ impl Rank {
                 self.split_weight(&mut mla.kv_up);
             }
             Mixer::DeltaNet(net) => {
-                net.shape.key_heads /= size;
-                net.shape.value_heads /= size;
                 self.split_linear(&mut net.input);
                 net.low_rank.iter_mut().flatten().for_each(|up| self.split_linear(up));
-                let weights = [&mut net.conv, &mut net.a_log, &mut net.dt_bias, &mut net.norm.weight];
-                weights.into_iter().chain(&mut net.conv_bias).chain(&mut net.skip).for_each(|weight| self.split_weight(weight));
+                self.split_recurrence(&mut net.recurrence);
+            }
+            Mixer::Mamba2(mamba) => {
+                self.split_linear(&mut mamba.input);
+                self.split_weight(&mut mamba.skip);
+                self.split_recurrence(&mut mamba.recurrence);
             }
             Mixer::ShortConv(conv) => {
                 self.split_linear(&mut conv.input);
@@ -118,6 +121,15 @@ impl Rank {
                 }
             }
             Mixer::Absent => {}
+        }
+    }
+
+    fn split_recurrence(self, recurrence: &mut Recurrence) {
+        let Recurrence { shape, conv, conv_bias, a_log, dt_bias, norm } = recurrence;
+        shape.key_heads /= self.parallel.tensor;
+        shape.value_heads /= self.parallel.tensor;
+        for weight in [conv, a_log, dt_bias, &mut norm.weight].into_iter().chain(conv_bias) {
+            self.split_weight(weight);
         }
     }
 

@@ -7,7 +7,6 @@ use crate::{Checkpoint, CheckpointError};
 
 /// A vision transformer, from a tile's patches to the embeddings of its tokens. [`Tower`](crate::vision::Tower) has its sizes.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub struct TowerSpec {
     /// `[hidden, 3, patch, patch]`, or `[hidden, 3, frames, patch, patch]` in a tower that also takes video.
     pub patches: Linear,
@@ -23,7 +22,6 @@ pub struct TowerSpec {
 
 /// `hidden += output(attention(qkv(input_norm(hidden))))` without a mask, then `hidden += mlp(mlp_norm(hidden))`.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub struct TowerLayer {
     /// Before attention.
     pub input_norm: Norm,
@@ -39,7 +37,6 @@ pub struct TowerLayer {
 
 /// From the output of one layer to a vector of the decoder's width for each token.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub struct Projector {
     /// Index of that layer.
     pub layer: usize,
@@ -51,7 +48,6 @@ pub struct Projector {
 
 /// From the patches of a token, side by side, to its vector.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub enum Projection {
     /// One matmul.
     Linear(Linear),

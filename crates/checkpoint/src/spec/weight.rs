@@ -6,7 +6,6 @@ use std::ops::Range;
 
 /// One tensor of a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Weight {
     /// The canonical name, as [`Checkpoint::tensor`](crate::Checkpoint::tensor) takes it.
     pub name: String,
@@ -33,7 +32,6 @@ pub(crate) enum Values {
 
 /// Some rows or columns of a tensor, joined in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Cut {
     /// Which side is cut.
     pub axis: Axis,
@@ -43,7 +41,6 @@ pub struct Cut {
 
 /// A side of a tensor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Axis {
     /// The first.
     Rows,
@@ -65,7 +62,6 @@ impl Cut {
 
 /// How a weight is split between ranks. The parts of an axis lie one after another and cover it; each is split by itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Shard {
     /// Not split.
     Replicated,
@@ -79,7 +75,6 @@ pub enum Shard {
 
 /// A run of `count * len` rows or columns, which may be cut only between its units.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Part {
     /// What a unit is. Within a mixer or an MLP, a rank must hold the same units of every part of that kind.
     pub unit: Unit,
@@ -91,7 +86,6 @@ pub struct Part {
 
 /// What must stay on one rank.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Unit {
     /// A query head.
     QueryHead,
@@ -106,7 +100,6 @@ pub enum Unit {
 
 /// One matmul, `x W^T + bias`, whose `W` is one or more weights, rows after rows.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Linear {
     /// At least one; all have the same columns.
     pub weights: Vec<Weight>,
@@ -116,7 +109,6 @@ pub struct Linear {
 
 /// An RMS norm, or a LayerNorm where it has a bias.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub struct Norm {
     /// `[width]`.
     pub weight: Weight,

@@ -12,7 +12,6 @@ const ANSWER: &str = "7c1e9a";
 
 impl TextCodec {
     /// Equal for files that differ only in their formatting. It may change between releases, so it is never stored.
-    #[doc(hidden)]
     pub fn content_digest(&self) -> Option<[u8; 32]> {
         let tokenizer = &self.tokenizer;
         // The library serializes a vocabulary by counting up to its largest id.
@@ -38,7 +37,6 @@ impl TextCodec {
     }
 
     /// The part of [`Self::content_digest`] that comes from the chat templates.
-    #[doc(hidden)]
     #[must_use]
     pub fn template_digest(&self) -> [u8; 32] {
         let templates: Vec<&str> = self.chat.sources().into_iter().map(str::trim_end).collect();

@@ -47,7 +47,7 @@ impl TextCodec {
             return Ok(ids);
         }
 
-        millrace_memory::check(encoding_bytes(text))?;
+        millrace_host::check(encoding_bytes(text))?;
         let ids = guarded(|| self.spell_out(text, markers)).map_err(|reason| TextError::Tokenizer { reason })?;
         self.checked(ids)
     }

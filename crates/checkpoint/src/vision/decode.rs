@@ -28,7 +28,6 @@ const NO_MEMORY: &str = "Could not allocate";
 
 /// Why a file cannot be used. Each text continues a sentence that names the image.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum ImageError {
     /// Another format, or no image.
     #[error("is {0}; send PNG, JPEG, WebP, GIF, BMP or TIFF")]
@@ -49,7 +48,6 @@ pub enum ImageError {
 
 /// What a file's headers say.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ImageHeader {
     /// Width and height, upright.
     pub size: [u32; 2],
@@ -252,7 +250,7 @@ struct Watched<'a> {
 impl BufRead for Watched<'_> {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
         if self.unwatched == Some(0) {
-            millrace_memory::check_margin().map_err(|_| io::Error::other(NO_MEMORY))?;
+            millrace_host::check_margin().map_err(|_| io::Error::other(NO_MEMORY))?;
             self.unwatched = Some(WATCHED_BYTES);
         }
         self.file.fill_buf()

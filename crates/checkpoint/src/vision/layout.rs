@@ -13,7 +13,6 @@ const ASPECT_RATIO_MAX: f64 = 200.0;
 
 /// How images are resized.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Processor {
     /// Scaled up or down to a longest edge, then cut into tiles or squeezed into one.
     Tiles {
@@ -40,7 +39,6 @@ pub enum Processor {
 
 /// What becomes of one image.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ImageLayout {
     /// For the node that encodes it.
     pub geometry: ImageGeometry,

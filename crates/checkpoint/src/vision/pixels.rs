@@ -16,7 +16,6 @@ const BAND_BYTES: u64 = 16 << 20;
 
 /// One input of the tower.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Tile {
     /// Width and height.
     pub size: [u32; 2],

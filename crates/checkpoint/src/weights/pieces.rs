@@ -4,9 +4,11 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use millrace_ggml::GgmlType;
+
 use super::{Slot, Weights};
 use crate::spec::{Axis, Cut, Weight};
-use crate::{Checkpoint, CheckpointError, TensorType, TensorView};
+use crate::{Checkpoint, CheckpointError, TensorView};
 
 impl Checkpoint {
     /// The tensors that hold a weight, rows after rows, so that a large one need not be joined in memory. Mostly that is the weight
@@ -16,7 +18,6 @@ impl Checkpoint {
     }
 
     /// A whole matrix as consecutive slices of at most `rows_max` rows, each within one tensor.
-    #[doc(hidden)]
     pub fn row_chunks(&self, weight: &Weight, rows_max: usize) -> impl Iterator<Item = Weight> + use<> {
         assert!(weight.cut.is_none(), "the weight is whole");
         self.pieces(weight).into_iter().flat_map(move |piece| {
@@ -49,7 +50,7 @@ impl Checkpoint {
             shape[usize::from(cut.axis == Axis::Columns)] = cut.count();
         }
         let bytes: Vec<u8> = own.into_iter().flatten().flat_map(|number| number.to_le_bytes()).collect();
-        Ok(Some(TensorView { dtype: TensorType::F32, shape, bytes: bytes.into() }))
+        Ok(Some(TensorView { dtype: GgmlType::F32, shape, bytes: bytes.into() }))
     }
 }
 

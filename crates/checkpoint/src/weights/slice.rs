@@ -4,9 +4,11 @@
 
 use std::ops::Range;
 
+use millrace_ggml::GgmlType;
+
 use super::{Order, Slot, Weights, transposed};
 use crate::spec::{Axis, Cut, Values, Weight};
-use crate::{Checkpoint, CheckpointError, QuantizedMatrix, TensorType, TensorView};
+use crate::{Checkpoint, CheckpointError, QuantizedMatrix, TensorView};
 
 /// How much of a file is resident at a time while columns are taken from it.
 const RESIDENT_BYTES: usize = 8 << 20;
@@ -39,7 +41,7 @@ impl Checkpoint {
             Values::Constant(number) => vec![f32::from_bits(number); weight.elements()],
         };
         let bytes: Vec<u8> = numbers.into_iter().flat_map(f32::to_le_bytes).collect();
-        Ok(TensorView { dtype: TensorType::F32, shape: weight.shape.clone(), bytes: bytes.into() })
+        Ok(TensorView { dtype: GgmlType::F32, shape: weight.shape.clone(), bytes: bytes.into() })
     }
 
     fn stored_weight(&self, weight: &Weight, reblock: Reblock<'_>) -> Result<TensorView<'_>, CheckpointError> {
@@ -49,7 +51,7 @@ impl Checkpoint {
         let (Some(cut), Some(slot)) = (&weight.cut, self.weights.slots.get(&weight.name)) else { return self.tensor(&weight.name) };
         match self.quantized_weight(weight)? {
             Some(matrix) => {
-                Ok(TensorView { dtype: TensorType::F32, shape: weight.shape.clone(), bytes: matrix.to_f32_bytes().into() })
+                Ok(TensorView { dtype: GgmlType::F32, shape: weight.shape.clone(), bytes: matrix.to_f32_bytes().into() })
             }
             None => self.weights.slice(slot, cut, reblock).map_or_else(|| self.tensor(&weight.name), Ok),
         }
@@ -145,8 +147,7 @@ fn stacked<'a>(rows: usize, mut parts: impl Iterator<Item = Option<TensorView<'a
 fn columns(matrix: &TensorView<'_>, cut: &Cut) -> TensorView<'static> {
     let (numbers, size) = matrix.dtype.block();
     if cut.splits_blocks(numbers) {
-        let bytes: Vec<u8> = matrix.to_f32().into_iter().flat_map(f32::to_le_bytes).collect();
-        return columns(&TensorView { dtype: TensorType::F32, shape: matrix.shape.clone(), bytes: bytes.into() }, cut);
+        return columns(&matrix.dequantized(), cut);
     }
     let (rows, at) = (matrix.shape[0], |column: usize| column / numbers * size);
     let mut bytes = Vec::with_capacity(rows * at(cut.count()));

@@ -2,7 +2,8 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
-use millrace_checkpoint::{Checkpoint, CheckpointError, Grouped, Llama3Scaling, Rope, Scaling, TensorType};
+use millrace_checkpoint::{Checkpoint, CheckpointError, Grouped, Llama3Scaling, Rope, Scaling, Special};
+use millrace_ggml::GgmlType;
 use serde_json::{Value, json};
 use std::path::Path;
 use tempfile::TempDir;
@@ -44,13 +45,13 @@ fn the_tiny_model() {
     let model = Checkpoint::open(&tiny()).unwrap();
     let c = &model.config;
     assert_eq!((c.name.as_str(), c.vocab_size, c.hidden_size, c.mlp.width), ("tiny-llama-gqa-tied", 300, 64, 160));
-    assert_eq!((c.layers, c.attention.heads, c.max_positions), (3, 4, 512));
+    assert_eq!((c.layers.len(), c.attention.heads, c.max_positions), (3, 4, 512));
     assert_eq!(grouped(c), &Grouped { kv_heads: 2, head_dim: 16, joined: false, norms: false });
     assert_eq!((c.norm.eps, rope(c).theta, c.tie_word_embeddings), (1e-5, 1e4, true));
     assert_eq!((c.bos, c.eos.as_slice()), (Some(1), [2].as_slice()));
     assert!(model.text.is_none() && model.text_absent().unwrap().contains("tokenizer.json"));
     let view = model.tensor("model.layers.2.mlp.down_proj.weight").unwrap();
-    assert_eq!((view.dtype, view.shape.as_slice(), view.to_f32().len()), (TensorType::F32, [64, 160].as_slice(), 64 * 160));
+    assert_eq!((view.dtype, view.shape.as_slice(), view.to_f32().len()), (GgmlType::F32, [64, 160].as_slice(), 64 * 160));
     use_all(&model);
 }
 
@@ -232,7 +233,7 @@ fn shards() {
     let index = |map: &Value| write(&dir, "model.safetensors.index.json", json!({"weight_map": map}).to_string());
     index(&map);
     let (whole, sharded) = (Checkpoint::open(&tiny()).unwrap(), Checkpoint::open(dir.path()).unwrap());
-    for (name, _) in whole.config.tensors() {
+    for (name, _) in whole.tensors() {
         assert!(whole.tensor(&name).unwrap().bytes == sharded.tensor(&name).unwrap().bytes, "{name}");
     }
     for bad in ["../a.safetensors", "/etc/passwd", "", ".", "a/b"] {
@@ -397,11 +398,11 @@ fn streams_of_a_tokenizer_with_byte_fallback() {
     write(&dir, "tokenizer.json", json.to_string());
     let text = Checkpoint::open(dir.path()).unwrap().text.unwrap();
     for ids in [&[0, 1, 0, 3, 4, 5, 0, 6, 2, 0, 8][..], &[7, 0, 3, 4][..], &[2, 0][..], &[3, 4, 5, 3, 4, 5, 1][..]] {
-        let mut stream = text.decode_stream(&[]);
+        let mut stream = text.decode_stream_with(&[], Special::Skip);
         let pieces: String = ids.iter().filter_map(|&id| stream.push(id)).collect();
         assert_eq!(pieces + &stream.flush().unwrap_or_default(), text.decode(ids, true).unwrap(), "{ids:?}");
     }
-    let mut stream = text.decode_stream(&[]);
+    let mut stream = text.decode_stream_with(&[], Special::Skip);
     assert_eq!([3, 4, 5].map(|id| stream.push(id)), [None, None, Some("你".into())]);
 }
 

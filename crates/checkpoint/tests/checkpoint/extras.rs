@@ -5,7 +5,7 @@ mod granite_lfm2;
 mod latent;
 mod nemotron;
 
-use millrace_checkpoint::{Architecture, Checkpoint, CheckpointError, Scaling};
+use millrace_checkpoint::{Architecture, Checkpoint, CheckpointError, ModelConfig, Norm, Scaling};
 use millrace_types::layout::KvDtype;
 use serde_json::{Value, json};
 
@@ -39,9 +39,9 @@ fn a_sparse_text_config_takes_the_defaults_of_its_family() {
     let model =
         open(&json!({"architectures": ["Gemma3ForConditionalGeneration"], "eos_token_id": [1, 106], "text_config": text})).unwrap();
     assert_eq!((parameters(&model), &model.config.eos, model.config.bos), (3_880_263_168, &vec![1, 106], Some(2)));
-    let full: Vec<usize> = (0..34).filter(|&layer| model.config.attention.windows[layer].is_none()).collect();
+    let full: Vec<usize> = (0..34).filter(|&layer| model.config.layers[layer].window.is_none()).collect();
     assert_eq!(full, [5, 11, 17, 23, 29]);
-    let (global, local) = (rope(&model.config), model.extras().window_rope.as_ref().unwrap());
+    let (global, local) = (rope(&model.config), model.config.window_rope.as_ref().unwrap());
     assert_eq!((global.theta, &global.scaling, local.theta, &local.scaling), (1e6, &Scaling::Linear(8.0), 1e4, &Scaling::Plain));
 }
 
@@ -70,7 +70,7 @@ fn published_shapes_have_their_parameter_counts() {
 #[test]
 fn blocks_grow_until_a_page_holds_a_recurrent_state() {
     let model = open(&json!({"model_type": "qwen3_5", "text_config": {"model_type": "qwen3_5_text"}})).unwrap();
-    let bytes = model.extras().delta_net.as_ref().unwrap().state_bytes();
+    let bytes = model.config.delta_net().unwrap().shape.state_bytes();
     assert_eq!(bytes, (32 * 128 * 128 + 3 * 8192 + 1) * 4);
     for (dtype, asked, tokens) in
         [(KvDtype::Bf16, 16, 544), (KvDtype::Bf16, 128, 640), (KvDtype::F32, 16, 272), (KvDtype::Int8, 16, 1024)]
@@ -164,7 +164,7 @@ fn no_configuration_stops_the_process() {
 }
 
 #[test]
-fn extras_are_in_the_digests_of_the_models_that_have_some() {
+fn parts_beyond_llamas_are_in_the_digests() {
     let cases = [
         ("tiny-gemma3", "final_logit_softcapping", json!(30.0)),
         ("tiny-gpt-oss", "swiglu_limit", json!(6.0)),
@@ -184,8 +184,6 @@ fn extras_are_in_the_digests_of_the_models_that_have_some() {
             "{field}"
         );
     }
-    let plain = Checkpoint::open(&fixture("tiny-deepseek-v3-yarn")).unwrap();
-    assert_eq!((plain.config_digest(), plain.weightless_digest()), (plain.config.digest(), plain.config.weightless_digest()));
 }
 
 /// A mixture of experts as llama.cpp's converter writes it: all experts of a layer in one tensor, or in early files one each.
@@ -203,7 +201,7 @@ fn as_gguf(model: &Checkpoint, architecture: &str, stacked: bool) -> Gguf {
         ("attention.head_count", 4),
         ("attention.head_count_kv", 2),
         ("attention.key_length", grouped(config).head_dim),
-        ("attention.sliding_window", config.attention.windows[0].unwrap_or(0)),
+        ("attention.sliding_window", config.layers[0].window.unwrap_or(0)),
         ("expert_count", experts.count),
         ("expert_used_count", experts.chosen),
     ];
@@ -241,9 +239,16 @@ fn experts_from_gguf_are_those_of_the_directory() {
         let directory = Checkpoint::open(&fixture(name)).unwrap();
         let gguf = as_gguf(&directory, architecture, stacked);
         let model = open_bytes(&gguf.build()).unwrap();
-        let (got, want) = (&model.config, &directory.config);
-        assert_eq!((got.architecture, &got.experts, &got.attention), (want.architecture, &want.experts, &want.attention));
-        assert_eq!((&got.positions, model.extras(), model.tensors()), (&want.positions, directory.extras(), directory.tensors()));
+        let got = &model.config;
+        // The file has its own name and tokens, and its epsilon is an f32.
+        let want = ModelConfig {
+            name: got.name.clone(),
+            norm: Norm { eps: got.norm.eps, ..directory.config.norm },
+            bos: got.bos,
+            eos: got.eos.clone(),
+            ..directory.config.clone()
+        };
+        assert_eq!((got, model.tensors()), (&want, directory.tensors()));
         for (tensor, _) in directory.tensors() {
             assert!(model.tensor(&tensor).unwrap().bytes == directory.tensor(&tensor).unwrap().bytes, "{name}: {tensor}");
         }

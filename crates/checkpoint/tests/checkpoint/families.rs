@@ -86,7 +86,7 @@ fn a_mistral_whose_layers_see_differently_far() {
     let mut config = llama_like("MistralForCausalLM");
     config["tie_word_embeddings"] = json!(true);
     config["sliding_window"] = json!(32);
-    let windows = |config: &Value| Checkpoint::open(directory(config).path()).unwrap().config.attention.windows;
+    let windows = |config: &Value| Checkpoint::open(directory(config).path()).unwrap().config.windows();
     assert_eq!(windows(&config), [Some(32); 3]);
     config["layer_types"] = json!(["full_attention", "sliding_attention", "full_attention"]);
     assert_eq!(windows(&config), [None, Some(32), None]);
@@ -177,7 +177,7 @@ fn reference(name: &str) -> ModelConfig {
 #[test]
 fn the_reference_models() {
     let mistral = reference("tiny-mistral");
-    assert_eq!((mistral.architecture, &mistral.attention.windows), (Architecture::Mistral, &vec![Some(32); 3]));
+    assert_eq!((mistral.architecture, &mistral.windows()), (Architecture::Mistral, &vec![Some(32); 3]));
     let qwen2 = reference("tiny-qwen2");
     assert!(qwen2.attention.qkv_bias && !qwen2.attention.output_bias && !grouped(&qwen2).norms);
     let qwen3 = reference("tiny-qwen3");
@@ -190,9 +190,9 @@ fn the_reference_models() {
         let latent = Latent { query_rank, rank: 32, plain_dim: 16, turned_dim: 8, value_dim: 16, pairs: true };
         assert_eq!((&config.attention.kind, config.attention.letters()), (&AttentionKind::Latent(latent), "MLA"));
         assert_eq!(config.attention.cached(), (KvParts::Latent, 1, 40));
-        let experts = config.experts_of(1).unwrap();
+        let experts = config.experts.as_ref().unwrap();
         assert_eq!((experts.count, experts.chosen, experts.shared_width), (8, 2, 48));
-        assert!(config.experts_of(0).is_none());
+        assert!(!config.layers[0].has_experts() && config.layers[1].has_experts());
         let v3 = query_rank.is_some();
         assert_eq!(experts.router.groups, v3.then_some(Groups { count: 2, chosen: 1, best: 2 }));
         assert_eq!(experts.router.score, if v3 { Score::Sigmoid } else { Score::Softmax });
@@ -219,7 +219,7 @@ fn as_gguf(name: &str, architecture: &str) -> (Checkpoint, Gguf) {
         .u32(&key("attention.key_length"), grouped(c).head_dim as u32)
         .f32(&key(eps), c.norm.eps as f32)
         .u32(&key("vocab_size"), 300);
-    let gguf = c.tensors().into_iter().fold(gguf, |gguf, (name, shape)| {
+    let gguf = model.tensors().into_iter().fold(gguf, |gguf, (name, shape)| {
         let shape: Vec<u64> = shape.iter().map(|&side| side as u64).collect();
         gguf.tensor(&gguf_name(&name), &shape, 0, model.tensor(&name).unwrap().bytes.to_vec())
     });
@@ -241,7 +241,7 @@ fn a_gguf_of_other_families_is_the_same_model() {
             ..directory.config.clone()
         };
         assert_eq!(model.config, want, "{name}");
-        for (tensor, _) in want.tensors() {
+        for (tensor, _) in directory.tensors() {
             assert!(model.tensor(&tensor).unwrap().bytes == directory.tensor(&tensor).unwrap().bytes, "{name}: {tensor}");
         }
         use_all(&model);
@@ -267,7 +267,7 @@ fn experts_that_all_tokens_share_are_there_by_default() {
     config.as_object_mut().unwrap().remove("n_shared_experts");
     let dir = directory(&config);
     std::fs::copy(source.join("model.safetensors"), dir.path().join("model.safetensors")).unwrap();
-    assert_eq!(Checkpoint::open(dir.path()).unwrap().config.experts_of(1).unwrap().shared_width, 48);
+    assert_eq!(Checkpoint::open(dir.path()).unwrap().config.experts.unwrap().shared_width, 48);
 }
 
 #[test]

@@ -2,7 +2,8 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
-use millrace_checkpoint::{Checkpoint, CheckpointError, Scaling, TensorType};
+use millrace_checkpoint::{Checkpoint, CheckpointError, Scaling, Special};
+use millrace_ggml::GgmlType;
 
 use crate::common::{
     self, Gguf, Seeded, alphabet, array, mutate, open_bytes, q8_0, refused, rope, string, tiny, tiny_gguf, use_all, with_pieces,
@@ -12,10 +13,10 @@ use crate::common::{
 fn gives_the_tensors_of_the_directory_it_was_made_of() {
     let directory = Checkpoint::open(&tiny()).unwrap();
     let gguf = open_bytes(&tiny_gguf().build()).unwrap();
-    assert_eq!(gguf.config.tensors(), directory.config.tensors());
-    for (name, shape) in directory.config.tensors() {
+    assert_eq!(gguf.tensors(), directory.tensors());
+    for (name, shape) in directory.tensors() {
         let (a, b) = (gguf.tensor(&name).unwrap(), directory.tensor(&name).unwrap());
-        assert_eq!((a.dtype, &a.shape), (TensorType::F32, &shape));
+        assert_eq!((a.dtype, &a.shape), (GgmlType::F32, &shape));
         assert!(a.bytes == b.bytes, "{name}");
     }
     assert!((gguf.config.norm.eps - 1e-5).abs() < 1e-12);
@@ -30,7 +31,7 @@ fn puts_quantised_rows_in_order() {
     let change = |t: &mut common::Tensor| (t.kind, t.bytes) = (8, bytes);
     let model = open_bytes(&tiny_gguf().with("blk.1.attn_q.weight", change).build()).unwrap();
     let view = model.tensor("model.layers.1.self_attn.q_proj.weight").unwrap();
-    assert_eq!((view.dtype, view.len()), (TensorType::Q8_0, 64 * 64));
+    assert_eq!((view.dtype, view.len()), (GgmlType::Q8_0, 64 * 64));
     let rows: Vec<f32> = view.to_f32().chunks(64).map(|row| row[63]).collect();
     let head = [0, 2, 4, 6, 8, 10, 12, 14, 1, 3, 5, 7, 9, 11, 13, 15];
     let expected: Vec<f32> = (0..4).flat_map(|h| head.map(|r| (h * 16 + r) as f32)).collect();
@@ -43,7 +44,7 @@ fn six_bit_tensors_are_read() {
     let block = [[0u8; 208].as_slice(), &[0, 0x3c]].concat(); // no scales but that of all, 1.0
     let model = open_bytes(&tiny_gguf().tensor("extra", &[3, 256], 14, block.repeat(3)).build()).unwrap();
     let view = model.tensor("extra").unwrap();
-    assert_eq!((view.dtype, view.to_f32().len()), (TensorType::Q6_K, 3 * 256));
+    assert_eq!((view.dtype, view.to_f32().len()), (GgmlType::Q6_K, 3 * 256));
     refused(&tiny_gguf().tensor("extra", &[2, 128], 14, block).build(), &["extra", "broken blocks"]);
 }
 
@@ -65,7 +66,7 @@ fn a_model_in_several_files() {
     std::fs::write(path(2), second.build()).unwrap();
     refused(2, "open the first, whose name ends in -00001-of-00002.gguf");
     let (whole, model) = (open_bytes(&whole.build()).unwrap(), Checkpoint::open(&path(1)).unwrap());
-    for (name, _) in whole.config.tensors() {
+    for (name, _) in whole.tensors() {
         assert!(whole.tensor(&name).unwrap().bytes == model.tensor(&name).unwrap().bytes, "{name}");
     }
     assert_eq!(rope(&model.config).scaling, Scaling::Factors(vec![2.0; 8]));
@@ -154,13 +155,13 @@ fn pieces_of_a_stream_add_up() {
     let mut random = Seeded(7);
     for _ in 0..300 {
         let ids: Vec<u32> = (0..40).map(|_| random.below(320) as u32).collect();
-        let mut stream = text.decode_stream(&[]);
+        let mut stream = text.decode_stream_with(&[], Special::Skip);
         let pieces: Vec<String> = ids.iter().filter_map(|&id| stream.push(id)).collect();
         assert!(pieces.iter().all(|piece| !piece.is_empty()));
         assert_eq!(pieces.concat() + &stream.flush().unwrap_or_default(), text.decode(&ids, true).unwrap());
         assert_eq!(stream.flush(), None);
     }
-    let mut stream = text.decode_stream(&[]);
+    let mut stream = text.decode_stream_with(&[], Special::Skip);
     let given: Vec<_> = "é!".bytes().map(|b| stream.push(u32::from(b))).collect();
     assert_eq!(given, [None, Some("é".into()), Some("!".into())]);
 }

@@ -86,7 +86,7 @@ fn families_that_share_a_name_are_told_apart() {
 fn every_setting_of_yarn_is_applied_or_refused() {
     let yarn = tiny_gguf().text("llama.rope.scaling.type", "yarn").f32("llama.rope.scaling.factor", 4.0);
     let untruncated = open_bytes(&yarn.clone().flag("llama.rope.scaling.yarn_truncate", false).build()).unwrap();
-    assert!(matches!(rope(&untruncated.config).scaling, Scaling::Factors(_)) && untruncated.extras().rope_scale.is_some());
+    assert!(matches!(rope(&untruncated.config).scaling, Scaling::Factors(_)) && untruncated.config.rope_scale.is_some());
     refused(&yarn.f32("llama.rope.scaling.yarn_other", 2.0).build(), &["yarn_other"]);
 }
 

@@ -1,7 +1,7 @@
 //! Integration tests of `millrace-checkpoint`.
-#![allow(deprecated)]
 
 mod common;
+mod digests;
 mod directory;
 mod extras;
 mod families;

@@ -1,14 +1,13 @@
 //! The pages of models whose caches differ in size, at the sizes of published models.
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
-use millrace_checkpoint::spec::{Cache, GpuNeeds, GpuStep, KvShard};
+use millrace_checkpoint::spec::{Cache, KvShard};
 use millrace_checkpoint::{Checkpoint, ModelSpec};
-use millrace_types::layout::{KvCacheDtype, KvDtype};
+use millrace_types::layout::KvDtype;
 
 use crate::common::fixture;
 
-const DTYPES: [KvCacheDtype; 4] =
-    [KvCacheDtype::Plain(KvDtype::Bf16), KvCacheDtype::Plain(KvDtype::F32), KvCacheDtype::Plain(KvDtype::Int8), KvCacheDtype::Fp8];
+const DTYPES: [KvDtype; 4] = [KvDtype::Bf16, KvDtype::F32, KvDtype::Int8, KvDtype::Fp8];
 
 /// `layers` layers, which repeat `pattern`.
 fn spec(pattern: &[Vec<Cache>], layers: usize) -> ModelSpec {
@@ -58,7 +57,7 @@ fn padding_is_at_most_a_tenth_of_full_pages_and_of_window_pages() {
             for (kept, own) in [(window, bytes.window), (layout.block_bytes() - window, bytes.full + bytes.state)] {
                 assert!((own..=own * 11 / 10).contains(&kept), "{name}: {kept} bytes for {own} in {layout:?}");
             }
-            assert!(layout.block_tokens.is_multiple_of(asked) && layout.cache_dtype() == dtype, "{name}: {layout:?}");
+            assert!(layout.block_tokens.is_multiple_of(asked) && layout.dtype == dtype, "{name}: {layout:?}");
             assert_eq!(spec.page_map(layout).page_count(), usize::from(layout.layers), "{name}");
             let shard = KvShard::new(&spec, layout);
             let on_device = shard.slot_bytes()..=shard.slot_bytes() * 11 / 10;
@@ -81,16 +80,4 @@ fn layers_that_are_alike_have_one_page_each() {
     let own = vec![Cache::keys_values(8, 128, None)];
     let layout = spec(&[own.clone(), vec![], vec![Cache::keys_values(8, 128, Some(64))], own], 8).kv_layout(DTYPES[0], 16);
     assert_eq!((layout.layers, layout.kv_heads, layout.head_dim, layout.block_tokens), (6, 8, 128, 16));
-}
-
-/// Attention reads an FP8 pool as bf16, so only the pool itself is smaller.
-#[test]
-fn a_step_over_fp8_needs_what_one_over_bf16_needs() {
-    let spec = Checkpoint::open(&fixture("tiny-llama-heads-128")).unwrap().spec();
-    let [fp8, bf16] = [KvCacheDtype::Fp8, KvDtype::Bf16.into()].map(|dtype| {
-        let layout = spec.kv_layout(dtype, 16);
-        let needs = GpuNeeds::of(&spec, layout, GpuStep::new(256, 64), true);
-        (GpuNeeds::flash_takes(layout, 9), needs.step_bytes, needs.context_token_bytes)
-    });
-    assert!(fp8 == bf16 && fp8.0, "{fp8:?} {bf16:?}");
 }

@@ -4,7 +4,8 @@
 use std::collections::BTreeMap;
 
 use millrace_checkpoint::spec::{Axis, CachePages, KvShard, Parallel, Shard, Weight};
-use millrace_checkpoint::{Checkpoint, ModelSpec, TensorType};
+use millrace_checkpoint::{Checkpoint, ModelSpec};
+use millrace_ggml::GgmlType;
 use millrace_types::layout::KvDtype;
 
 use crate::common::{Seeded, fixture, open_bytes, tiny_gguf};
@@ -47,13 +48,13 @@ fn a_rank_reads_its_slices_in_the_type_of_the_file() {
 #[test]
 fn wide_quantised_mlps_are_cut_between_blocks_of_32() {
     let width = 768;
-    for (kind, dtype) in [(8, TensorType::Q8_0), (2, TensorType::Q4_0), (12, TensorType::Q4_K), (14, TensorType::Q6_K)] {
+    for (kind, dtype) in [(8, GgmlType::Q8_0), (2, GgmlType::Q4_0), (12, GgmlType::Q4_K), (14, GgmlType::Q6_K)] {
         let mut gguf = tiny_gguf().u32("llama.feed_forward_length", width as u32);
         let mut random = Seeded(kind.into());
         for tensor in gguf.tensors.iter_mut().filter(|tensor| tensor.shape.contains(&160)) {
             let down = tensor.name.contains("down");
             (tensor.shape, tensor.kind) = if down { (vec![64, width], kind) } else { (vec![width, 64], 8) };
-            let bytes = if down { dtype } else { TensorType::Q8_0 }.bytes_for(&[64 * width as usize]).unwrap();
+            let bytes = if down { dtype } else { GgmlType::Q8_0 }.bytes_for(&[64 * width as usize]).unwrap();
             // With the highest bit of its exponent clear, no scale is infinite.
             tensor.bytes = (0..bytes).map(|_| random.next() as u8 & 0xbf).collect();
         }
@@ -62,12 +63,12 @@ fn wide_quantised_mlps_are_cut_between_blocks_of_32() {
             spec.weights().into_iter().for_each(|weight| check_slice(&model, weight));
             let down = spec.weights().into_iter().find(|weight| weight.name.contains("down_proj")).unwrap();
             assert!(!down.cut.as_ref().unwrap().splits_blocks(32));
-            if dtype == TensorType::Q4_K {
+            if dtype == GgmlType::Q4_K {
                 let small = model.weight_reblocked(down, &|mut rows| {
-                    (rows.bytes, rows.dtype) = (rows.as_q4_1().into(), TensorType::Q4_1);
+                    (rows.bytes, rows.dtype) = (rows.as_q4_1().into(), GgmlType::Q4_1);
                     rows
                 });
-                assert_eq!(small.unwrap().bytes.len(), TensorType::Q4_1.bytes_for(&[64, 192]).unwrap());
+                assert_eq!(small.unwrap().bytes.len(), GgmlType::Q4_1.bytes_for(&[64, 192]).unwrap());
             }
         }
     }

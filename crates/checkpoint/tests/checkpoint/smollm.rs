@@ -2,7 +2,8 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
-use millrace_checkpoint::{Checkpoint, TensorType};
+use millrace_checkpoint::{Checkpoint, Special};
+use millrace_ggml::GgmlType;
 use serde_json::Value;
 use std::path::PathBuf;
 
@@ -52,7 +53,7 @@ fn agrees_with_every_reference_row() {
         assert!(again == ids(&row, "prompt_ids") || reference_cuts_otherwise(&prompt), "{name}");
         let output = ids(&row, "output_ids");
         assert_eq!(text.decode(&output, false).unwrap(), row["text"].as_str().unwrap(), "{name}");
-        let mut stream = text.decode_stream(&[]);
+        let mut stream = text.decode_stream_with(&[], Special::Skip);
         let streamed: String = output.iter().filter_map(|&id| stream.push(id)).collect();
         assert_eq!(streamed + &stream.flush().unwrap_or_default(), text.decode(&output, true).unwrap(), "{name}");
     }
@@ -63,9 +64,9 @@ fn agrees_with_every_reference_row() {
 fn shape_and_numbers() {
     let model = model();
     let c = &model.config;
-    assert_eq!((c.vocab_size, c.hidden_size, c.layers, c.attention.heads, c.attention.letters()), (49152, 576, 30, 9, "GQA"));
+    assert_eq!((c.vocab_size, c.hidden_size, c.layers.len(), c.attention.heads, c.attention.letters()), (49152, 576, 30, 9, "GQA"));
     assert_eq!((c.eos.as_slice(), c.tie_word_embeddings, c.max_positions), ([0, 2].as_slice(), true, 8192));
-    assert_eq!(model.tensor("model.layers.7.self_attn.q_proj.weight").unwrap().dtype, TensorType::Q4_1);
+    assert_eq!(model.tensor("model.layers.7.self_attn.q_proj.weight").unwrap().dtype, GgmlType::Q4_1);
     let norm = model.tensor("model.norm.weight").unwrap().to_f32();
     assert!(norm.iter().all(|x| x.is_finite()) && norm.iter().any(|&x| x != 0.0));
     use_all(&model);

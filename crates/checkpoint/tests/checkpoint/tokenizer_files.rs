@@ -71,7 +71,7 @@ fn special_tokens_and_templates_come_from_any_file_that_has_them() {
     ]);
     assert_eq!(model.config.eos, [2, 257]);
     let (text, chat) = (model.text.as_ref().unwrap(), json!([{"role": "user", "content": "x"}]));
-    assert_eq!(text.render_chat(&chat).unwrap(), "<s>ab<i>False");
+    assert_eq!(text.render_chat_with(&chat, &ChatOptions::default()).unwrap(), "<s>ab<i>False");
     let (tools, mut options) = ([json!({})], ChatOptions::default());
     options.tools = &tools;
     assert_eq!(text.render_chat_with(&chat, &options).unwrap(), "1");
@@ -172,8 +172,7 @@ fn tekken_without_a_template_gets_the_prompt_of_its_version() {
         {"role": "tool", "tool_call_id": "abcdefghi", "content": "E"},
     ]);
     let tools = [json!({"type": "function", "function": {"name": "f"}})];
-    let mut options = ChatOptions::default();
-    options.tools = &tools;
+    let options = ChatOptions { tools: &tools, ..ChatOptions::default() };
     let offer = r#"[AVAILABLE_TOOLS][{"type": "function", "function": {"name": "f", "description": "", "parameters": {}}}][/AVAILABLE_TOOLS]"#;
     let (system, first, second) = ("[SYSTEM_PROMPT]S[/SYSTEM_PROMPT]", "[INST]A[/INST]B</s>", "[INST]C\n\nD[/INST][TOOL_CALLS]");
     let (listed, with_id) = (r#"[{"name": "f", "arguments": {"a": 1}, "id": "abcdefghi"}]"#, "abcdefghi[TOOL_CONTENT]E");
@@ -259,13 +258,13 @@ fn a_template_may_be_json_and_have_a_byte_order_mark() {
         ("chat_template.json", wrapped.clone().into_bytes()),
         file("tokenizer_config.json", json!({"chat_template": marked})),
     ] {
-        assert_eq!(open(&[tokenizer(), template]).text.unwrap().render_chat(&chat).unwrap(), "éx");
+        assert_eq!(open(&[tokenizer(), template]).text.unwrap().render_chat_with(&chat, &ChatOptions::default()).unwrap(), "éx");
     }
     let text = open(&[tokenizer(), file("chat_template.json", json!("{"))]).text.unwrap();
     assert!(text.chat_problem().unwrap().contains("chat_template.json"));
     let named = json!({"chat_template": [{"name": "tool_use", "template": "tools"}, {"name": "default", "template": source}]});
     for given in [marked, wrapped.clone(), named.to_string(), json!(source).to_string()] {
-        assert_eq!(text.with_chat_template(&given).unwrap().render_chat(&chat).unwrap(), "éx");
+        assert_eq!(text.with_chat_template(&given).unwrap().render_chat_with(&chat, &ChatOptions::default()).unwrap(), "éx");
     }
     assert_eq!(text.with_chat_template(&named.to_string()).unwrap().template_traits(true).unwrap().source, "tools");
     for (wrong, words) in

@@ -6,9 +6,8 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use millrace_core::cluster::{Answer, Command, Entry, Member, ReplicaInfo};
-use millrace_core::ids::{BlockHash, NodeId};
-use millrace_core::version::Version;
+use millrace_cluster::cluster::{Answer, ClusterVersion, Command, Entry, Member, ReplicaInfo};
+use millrace_types::ids::{BlockHash, NodeId};
 use tracing::{debug, error, info, warn};
 
 use super::{NewTenantKey, Proposed, missing_default_tenant};
@@ -26,7 +25,7 @@ const REPLICA_DUTIES: [Duty; 5] = [Duty::Enroll, Duty::Announce, Duty::Vouch, Du
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Duty {
-    /// Raise the cluster version once every member supports a newer one.
+    /// Raise the cluster version of a new log, or of one that an older release wrote.
     RaiseVersion,
     CreateDefaultTenant,
     /// Renew the leases of the nodes that the leader hears.
@@ -47,7 +46,6 @@ enum Duty {
 
 /// What a replica knows of its log.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct LogStatus {
     /// This replica leads.
     pub is_leader: bool,
@@ -57,13 +55,10 @@ pub struct LogStatus {
     pub is_disk_full: bool,
     /// What the log should list for this replica; `None` while it is no member.
     pub member: Option<Member>,
-    /// The newest protocol version of each member; `None` for one without a link.
-    pub versions: Vec<Option<Version>>,
 }
 
 /// What the duties of a replica start with.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct DutiesSetup {
     /// Where the replica serves clients.
     pub info: ReplicaInfo,
@@ -82,7 +77,6 @@ impl DutiesSetup {
 
 /// What happens to the duties.
 #[derive(Debug)]
-#[non_exhaustive]
 pub enum DutiesInput {
     /// The deadline has passed. Ticks go on while a proposal waits.
     Tick(LogStatus),
@@ -94,7 +88,6 @@ pub enum DutiesInput {
 
 /// What the driver has to do.
 #[derive(Debug, PartialEq)]
-#[non_exhaustive]
 #[allow(clippy::large_enum_variant, reason = "one lives at a time")]
 pub enum DutiesOutput {
     /// Propose this and feed the answer. No other proposal follows before that.
@@ -178,7 +171,7 @@ impl Duties {
         self.gateway.routing.quarantine.watch_log(now, applied);
         self.gateway.watch_leases(now);
         self.gateway.watch_outage(now);
-        self.gateway.watch_weights(self.status.versions.iter().flatten().all(|version| *version >= Version::V6));
+        self.gateway.watch_weights();
         self.gateway.look_after_pauses(now);
         if self.sharing.is_none()
             && let Some(list) = self.gateway.routing.quarantine.due(now)
@@ -212,11 +205,11 @@ impl Duties {
     fn perform(&mut self, now: Instant, duty: Duty) -> Option<Entry> {
         let (cluster, replica) = (&self.gateway.cluster, self.gateway.me);
         let command = match duty {
-            Duty::RaiseVersion => return cluster.read().next_version(self.status.versions.iter().copied()),
-            Duty::ChooseWeights => {
-                let entry = self.gateway.weights_entry();
-                return entry.filter(|entry| cluster.read().encode_change(entry, self.status.versions.iter().copied()).is_ok());
+            Duty::RaiseVersion => {
+                let is_behind = cluster.read().version() < ClusterVersion::CURRENT;
+                return is_behind.then_some(Entry::RaiseVersion { to: ClusterVersion::CURRENT.number() });
             }
+            Duty::ChooseWeights => return self.gateway.weights_entry(),
             Duty::CreateDefaultTenant => missing_default_tenant(cluster, self.setup.new_tenant_key)?,
             Duty::RenewLeases => self.renewal.insert(self.leases.renew(now)?).command(),
             Duty::Forget(node) => Command::Forget { node },

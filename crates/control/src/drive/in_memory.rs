@@ -4,12 +4,11 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
 
-use millrace_core::cluster::{Answer, Entry, ReplicaInfo};
-use millrace_core::identity::TenantKey;
-use millrace_core::ids::{Epoch, NodeId, ReplicaId, RequestId};
-use millrace_core::message::{Frame, Hello, Join};
-use millrace_core::node::LinkNo;
-use millrace_core::version::Version;
+use millrace_cluster::cluster::{Answer, Entry, ReplicaInfo};
+use millrace_types::identity::TenantKey;
+use millrace_types::ids::LinkNo;
+use millrace_types::ids::{Epoch, NodeId, ReplicaId, RequestId};
+use millrace_types::message::{Frame, Hello, Join};
 
 use super::timers::Timers;
 use super::{DutiesSetup, LinkInput, LinkOutput, LogStatus, Request, RequestInput, Stepped, SteppedOutput};
@@ -51,10 +50,10 @@ impl InMemory {
     }
 
     /// A node that has not joined yet connects.
-    pub fn connect(&mut self, now: Instant, link: LinkNo, node: &Join, version: Version) {
+    pub fn connect(&mut self, now: Instant, link: LinkNo, node: &Join) {
         let (name, instance) = (node.name.clone(), node.instance);
         let hello = Hello { cluster: String::new(), name, instance, node: NodeId(0), epoch: Epoch(0), model: None };
-        self.stepped.connect(now, link, &hello, node.role, version);
+        self.stepped.connect(now, link, &hello, node.role);
         self.feed_all(now, || RequestInput::Tick);
     }
 
@@ -97,7 +96,7 @@ impl InMemory {
     /// Does what is due.
     pub fn tick(&mut self, now: Instant) {
         let is_leader = self.gateway.me == ReplicaId(1);
-        let status = || LogStatus { is_leader, has_leader: true, versions: vec![Some(Version::MAX)], ..LogStatus::default() };
+        let status = || LogStatus { is_leader, has_leader: true, ..LogStatus::default() };
         self.stepped.tick(now, status);
         self.settle(now);
         while let Some(id) = self.timers.pop(now) {

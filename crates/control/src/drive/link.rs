@@ -11,12 +11,11 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::{Duration, Instant};
 
-use millrace_core::cluster::{Command, Eviction, NodeState};
-use millrace_core::ids::{Epoch, NodeId};
-use millrace_core::message::{
-    CacheReport, Frame, HandoverStats, Hello, ImageRequest, LossReport, Message, Role, RoleChange, ScoredToken, Source,
+use millrace_cluster::cluster::{Command, Eviction, NodeState};
+use millrace_types::ids::{Epoch, NodeId};
+use millrace_types::message::{
+    CacheReport, Frame, HandoverStats, Hello, ImageRequest, LossReport, QueueReport, Role, ScoredToken, Source,
 };
-use millrace_core::version::Version;
 use tracing::{debug, info, warn};
 
 use super::{NewTenantKey, Proposed};
@@ -24,7 +23,7 @@ use crate::deltas::{Report, Reported};
 use crate::gateway::Gateway;
 use crate::join::Identity;
 use crate::models::Offer;
-use crate::nodes::{FrameOutbox, LinkId};
+use crate::nodes::{LinkId, Outbox};
 use crate::types::NodeEvent;
 use join::Joining;
 
@@ -39,7 +38,6 @@ const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// What happens on a link.
 #[derive(Debug)]
-#[non_exhaustive]
 #[allow(clippy::large_enum_variant, reason = "passed once, never stored")]
 pub enum LinkInput {
     /// A frame from the node.
@@ -56,7 +54,6 @@ pub enum LinkInput {
 
 /// What the driver of a link has to do.
 #[derive(Debug)]
-#[non_exhaustive]
 #[allow(clippy::large_enum_variant, reason = "few live at a time")]
 pub enum LinkOutput {
     /// Feed this to the request that it names, if that still runs.
@@ -104,15 +101,11 @@ pub struct NodeLink {
     shared: NodeLinks,
     who: Identity,
     id: LinkId,
-    version: Version,
-    outbox: FrameOutbox,
+    outbox: Outbox,
     joining: Option<Joining>,
     told: Told,
-    /// The node can report its sessions.
-    reports_cache_use: bool,
-    takes_queue_reports: bool,
-    /// The node knows [`Frame::Standby`].
-    takes_standby: bool,
+    /// The node has sent its [`Frame::NodeDetails`]. Its other reports and its readiness are judged by them, so both wait for that.
+    is_described: bool,
     adapters: adapters::Adapters,
     shared_memory_peers: Vec<String>,
     indexed: Option<Indexed>,
@@ -130,7 +123,7 @@ pub struct NodeLink {
 struct Told {
     wants_work: bool,
     wants_cache_use: bool,
-    weights: Option<Vec<(millrace_core::identity::Owner, u32)>>,
+    weights: Option<Vec<(millrace_types::identity::Owner, u32)>>,
     tenants: bool,
     is_wanted: bool,
     /// Log index of the storage policy.
@@ -152,9 +145,9 @@ impl NodeLinks {
     }
 
     /// A node has connected. `role` is that of its certificate, whose name the transport has compared with `hello`.
-    pub fn accept(&self, now: Instant, hello: &Hello, role: Role, version: Version, outbox: FrameOutbox) -> NodeLink {
+    pub fn accept(&self, now: Instant, hello: &Hello, role: Role, outbox: Outbox) -> NodeLink {
         let (nodes, who) = (&self.gateway.nodes, Identity { name: hello.name.clone(), role, instance: hello.instance });
-        let id = nodes.connect(now, &who.name, who.instance, version, outbox.clone());
+        let id = nodes.connect(now, &who.name, who.instance, outbox.clone());
         if let Some(model) = &hello.model {
             nodes.reported_config(&who.name, id, model.weights);
         }
@@ -162,13 +155,10 @@ impl NodeLinks {
             shared: self.clone(),
             who,
             id,
-            version,
             outbox,
             joining: None,
             told: Told::default(),
-            reports_cache_use: false,
-            takes_queue_reports: false,
-            takes_standby: false,
+            is_described: false,
             adapters: adapters::Adapters::default(),
             shared_memory_peers: Vec::new(),
             indexed: None,
@@ -223,14 +213,13 @@ impl NodeLink {
     fn on_frame(&mut self, now: Instant, frame: Frame) {
         let (nodes, name) = (&self.shared.gateway.nodes, &self.who.name);
         match frame {
-            Frame::Message(Message::Heartbeat { node, epoch, load }) => {
+            Frame::Heartbeat { node, epoch, load } => {
                 if self.speaks_for_itself(node) {
                     self.shared.gateway.nodes.heartbeat(now, &self.who.name, self.id, (node, epoch), load);
                     self.ask_for_cache_use(node);
                     self.tell_weights();
                 }
             }
-            Frame::Message(message) => self.on_message(now, message),
             Frame::ScoredToken(token) => self.on_token(now, token),
             Frame::Hits(attempt, hits) => self.on_event(now, NodeEvent::Hits(attempt, hits)),
             Frame::Trial(attempt, step) => self.on_event(now, NodeEvent::Trial(attempt, step)),
@@ -240,16 +229,14 @@ impl NodeLink {
             Frame::Indexed(epoch, seq) => self.indexed = Some(Indexed { epoch, seq, until: now + APPLY_TIMEOUT }),
             Frame::NodeDetails(mut details) => {
                 self.shared.gateway.hear_zone(now, &mut details);
-                self.reports_cache_use = details.reports_cache_use;
-                self.takes_standby = details.takes_standby;
+                self.is_described = true;
                 self.adapters.hear(&details);
-                self.takes_queue_reports = details.takes_queue_reports;
                 self.shared_memory_peers.clone_from(&details.shared_memory_peers);
                 nodes.reported_details(name, self.id, details);
             }
             Frame::RoleReport(report) => {
                 nodes.reported_role(name, self.id, report);
-                self.told.wants_work = self.told.wants_work || self.send(Frame::RoleChange(RoleChange::REPORT_WORK));
+                self.told.wants_work = self.told.wants_work || self.send(Frame::ReportWork);
             }
             Frame::Work(work, expected) => {
                 nodes.reported_work(now, name, self.id, work);
@@ -278,12 +265,11 @@ impl NodeLink {
                 }
             }
             Frame::Tiers(tiers) => nodes.reported_tiers(name, self.id, tiers),
-            _ => debug!(target: LOG, node = name, "unexpected frame from a node"),
+            other => self.on_statement(now, other),
         }
     }
 
     /// How the node sends KV to the node of this name, as request records say it.
-    #[doc(hidden)]
     #[must_use]
     pub fn transport_to(&self, peer: &str) -> &'static str {
         if self.shared_memory_peers.iter().any(|name| name == peer) { "shared_memory" } else { "quic" }
@@ -291,43 +277,43 @@ impl NodeLink {
 
     /// The node sends its sessions only once, so this waits until the applied state has the node and its model.
     fn ask_for_cache_use(&mut self, node: NodeId) {
-        if self.reports_cache_use && !self.told.wants_cache_use && self.shared.gateway.cluster.read().node(node).is_some() {
+        if self.is_described && !self.told.wants_cache_use && self.shared.gateway.cluster.read().node(node).is_some() {
             self.told.wants_cache_use = self.send(Frame::ReportCacheUse);
         }
     }
 
     /// The first report also asks the node for its [`Frame::WorkDetails`].
     fn tell_weights(&mut self) {
-        if !self.takes_queue_reports {
+        if !self.is_described {
             return;
         }
         let weights = Some(self.shared.gateway.cluster.read().tenant_weights());
         if weights != self.told.weights {
-            let mut report = millrace_core::message::QueueReport::default();
-            report.weights.clone_from(&weights);
+            let report = QueueReport { weights: weights.clone(), ..QueueReport::default() };
             if self.send(Frame::QueueReport(report)) {
                 self.told.weights = weights;
             }
         }
     }
 
-    fn on_message(&mut self, now: Instant, message: Message) {
+    /// These frames also show that the node is alive.
+    fn on_statement(&mut self, now: Instant, frame: Frame) {
         self.shared.gateway.nodes.heard(now, &self.who.name, self.id);
-        match message {
-            Message::Failed(failed) => self.on_event(now, NodeEvent::Failed(failed)),
-            Message::Handover(stats) => self.on_event(now, NodeEvent::Transferred(stats)),
-            Message::Delta(delta) => self.on_report(delta.node, Report::Delta(delta)),
-            Message::Snapshot(page) => self.on_report(page.node, Report::Page(page)),
-            Message::CacheDigest(digest) => self.on_report(digest.node, Report::Digest(digest)),
-            Message::CacheReport(report) if self.member().is_some_and(|(node, _)| node == report.node) => {
+        match frame {
+            Frame::Failed(failed) => self.on_event(now, NodeEvent::Failed(failed)),
+            Frame::Handover(stats) => self.on_event(now, NodeEvent::Transferred(stats)),
+            Frame::Delta(delta) => self.on_report(delta.node, Report::Delta(delta)),
+            Frame::Snapshot(page) => self.on_report(page.node, Report::Page(page)),
+            Frame::CacheDigest(digest) => self.on_report(digest.node, Report::Digest(digest)),
+            Frame::CacheReport(report) if self.member().is_some_and(|(node, _)| node == report.node) => {
                 self.outputs.push_back(LinkOutput::OrderResult(report));
             }
-            Message::Join(join) => self.on_join(now, join),
-            Message::Leave { node, epoch } => self.on_departure(node, Command::Leave { node, epoch }),
-            Message::Drain { node, epoch } if self.is_current(node, epoch) => {
+            Frame::Join(join) => self.on_join(now, join),
+            Frame::Leave { node, epoch } => self.on_departure(node, Command::Leave { node, epoch }),
+            Frame::Drain { node, epoch } if self.is_current(node, epoch) => {
                 self.on_departure(node, Command::SetState { node, state: NodeState::Draining });
             }
-            _ => debug!(target: LOG, node = self.who.name, "unexpected message from a node"),
+            _ => debug!(target: LOG, node = self.who.name, "unexpected frame from a node"),
         }
     }
 
@@ -366,8 +352,7 @@ impl NodeLink {
 
     fn on_report(&mut self, node: NodeId, report: Report) {
         if self.speaks_for_itself(node) {
-            let outbox = self.outbox.clone();
-            let reply = Arc::new(move |message: Message| outbox(message.into()));
+            let reply = self.outbox.clone();
             self.outputs.push_back(LinkOutput::Report(Reported { report, reply }));
         }
     }
@@ -389,7 +374,7 @@ impl NodeLink {
 
     /// Tells a member once which tenants exist, and the storage policy and its successor whenever they change.
     fn advise(&mut self, now: Instant) {
-        let Some((node, epoch)) = self.member().filter(|_| self.version >= Version::V3) else { return };
+        let Some((node, epoch)) = self.member() else { return };
         if !self.told.tenants
             && let Some(owners) = self.shared.gateway.tenants_for(node, epoch)
         {
@@ -398,7 +383,7 @@ impl NodeLink {
         self.told.policy = self.send_policy(node, epoch, self.told.policy).or(self.told.policy);
         self.send_removed_adapters(epoch);
         self.send_adapter_list(now, node, epoch);
-        if self.takes_standby && !self.told.is_wanted && self.shared.gateway.is_wanted(node, epoch) {
+        if self.is_described && !self.told.is_wanted && self.shared.gateway.is_wanted(node, epoch) {
             self.told.is_wanted = self.send(Frame::Standby(false));
         }
         let successor = self.shared.gateway.successor(now, node);
@@ -455,8 +440,8 @@ impl NodeLink {
     }
 
     /// False if the link takes no more frames, in which case it ends by itself.
-    fn send(&self, frame: impl Into<Frame>) -> bool {
-        (self.outbox)(frame.into())
+    fn send(&self, frame: Frame) -> bool {
+        (self.outbox)(frame)
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Instant;
 
-use millrace_core::cluster::Command;
+use millrace_cluster::cluster::Command;
 use tracing::debug;
 
 use super::Proposed;
@@ -11,7 +11,6 @@ use crate::SharedCluster;
 use crate::deltas::{Batch, FOLD_WAIT, LOG, REPORTS_MAX, RETRY_PAUSE, Reported, drop_confirmed, next_batch, tell};
 
 /// What happens to the reports.
-#[non_exhaustive]
 pub enum ReportsInput {
     /// From [`LinkOutput::Report`](super::LinkOutput::Report).
     Report(Reported),

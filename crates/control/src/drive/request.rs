@@ -6,15 +6,15 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use millrace_core::ids::{AttemptId, NodeId, RequestId};
-use millrace_core::message::{Frame, Trial};
+use millrace_types::ids::{AttemptId, NodeId, RequestId};
+use millrace_types::message::{Frame, Trial};
 use tracing::warn;
 
 use crate::gateway::Gateway;
-use crate::migrate::{self, LOG};
 use crate::place::{NotPlaced, Placement};
 use crate::request::{Action, RequestState, Running};
 use crate::types::{FailureKind, NodeEvent, Output, RequestSpec, SubmitError};
+use crate::{log_targets, migrate};
 
 /// How often a request checks its nodes when nothing else happens.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -27,7 +27,6 @@ const QUEUED_INTERVALS_MAX: usize = 80;
 
 /// What happens to a request.
 #[derive(Debug)]
-#[non_exhaustive]
 #[allow(clippy::large_enum_variant, reason = "passed once, never stored")]
 pub enum RequestInput {
     /// A node's event, from [`LinkOutput::Event`](super::LinkOutput::Event).
@@ -42,7 +41,6 @@ pub enum RequestInput {
 
 /// What made a request abandon an attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Cause {
     /// The event that was just heard.
     Event,
@@ -261,10 +259,10 @@ impl Request {
             _ => {}
         }
         // A client that leaves is no fault of the cluster.
-        if let Output::Failed { kind, detail } = &output
+        if let Output::Failed { kind, detail, .. } = &output
             && *kind != FailureKind::SlowClient
         {
-            warn!(target: LOG, request = %self.state.id(), answer = %self.state.answer_id(), ?kind, detail, "request failed");
+            warn!(target: log_targets::RUN, request = %self.state.id(), answer = %self.state.answer_id(), ?kind, detail, "request failed");
         }
         self.outputs.push_back(output);
     }

@@ -5,11 +5,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Instant;
 
-use millrace_core::cluster::Entry;
-use millrace_core::ids::{Epoch, NodeId, RequestId};
-use millrace_core::message::{Frame, Hello, Role};
-use millrace_core::node::LinkNo;
-use millrace_core::version::Version;
+use millrace_cluster::cluster::Entry;
+use millrace_types::ids::LinkNo;
+use millrace_types::ids::{Epoch, NodeId, RequestId};
+use millrace_types::message::{Frame, Hello, Role};
 use parking_lot::Mutex;
 
 use super::timers::Timers;
@@ -20,7 +19,6 @@ use crate::quarantine::Quarantined;
 
 /// Who waits for the answer to a proposal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Origin {
     /// A node's join.
     Link(LinkNo),
@@ -34,7 +32,6 @@ pub enum Origin {
 
 /// What the simulator has to do.
 #[derive(Debug)]
-#[non_exhaustive]
 #[allow(clippy::large_enum_variant, reason = "few live at a time")]
 pub enum SteppedOutput {
     /// Propose this, and pass the answer to [`Stepped::proposed`].
@@ -81,13 +78,13 @@ impl Stepped {
     }
 
     /// A node has connected; see [`NodeLinks::accept`].
-    pub fn connect(&mut self, now: Instant, link: LinkNo, hello: &Hello, role: Role, version: Version) {
+    pub fn connect(&mut self, now: Instant, link: LinkNo, hello: &Hello, role: Role) {
         let sent = self.sent.clone();
         let outbox = Arc::new(move |frame| {
             sent.lock().push_back((link, frame));
             true
         });
-        self.links.insert(link, self.shared.accept(now, hello, role, version, outbox));
+        self.links.insert(link, self.shared.accept(now, hello, role, outbox));
         self.feed(now, link, LinkInput::Tick);
     }
 

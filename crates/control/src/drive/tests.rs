@@ -3,11 +3,10 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use millrace_core::cluster::{Entry, Eviction, ReplicaInfo};
-use millrace_core::ids::{Epoch, NodeId, ReplicaId};
-use millrace_core::layout::{KvDtype, KvLayout, KvParts};
-use millrace_core::message::{Delta, Evict, Frame, Hello, Join, Load, Message, ModelIdentity, Role};
-use millrace_core::version::Version;
+use millrace_cluster::cluster::{ClusterVersion, Entry, Eviction, ReplicaInfo};
+use millrace_types::ids::{Epoch, NodeId, ReplicaId};
+use millrace_types::layout::{KvDtype, KvLayout, KvParts};
+use millrace_types::message::{Delta, Evict, Frame, Hello, Join, Load, ModelIdentity, Role};
 use parking_lot::Mutex;
 
 use super::*;
@@ -34,10 +33,6 @@ fn join(name: &str) -> Join {
     Join { name: name.into(), role: Role::Decode, address: "127.0.0.1:9".into(), instance: 1, pid: 1, model, slots: 4 }
 }
 
-fn frame(message: Message) -> LinkInput {
-    LinkInput::Frame(message.into())
-}
-
 fn proposal(link: &mut NodeLink) -> Entry {
     let Some(LinkOutput::Propose(command)) = link.poll_output() else { panic!("nothing is proposed") };
     Entry::Command(command)
@@ -49,7 +44,7 @@ impl Replica {
         let (models, routing) = (Models::single(join("").model), Routing::new(now, Decisions::default()));
         let gateway = Gateway::serving(ReplicaId(1), models, Arc::default(), Arc::default(), routing);
         let replica = Self { now, links: NodeLinks::new(gateway.clone(), NEW_KEY), gateway, sent: Arc::default() };
-        replica.apply(&Entry::RaiseVersion { to: Version::MAX.for_log().number() });
+        replica.apply(&Entry::RaiseVersion { to: ClusterVersion::CURRENT.number() });
         replica
     }
 
@@ -73,8 +68,8 @@ impl Replica {
             sent.lock().push(frame);
             true
         });
-        let mut link = self.links.accept(self.now, &hello, Role::Decode, Version::MAX, outbox);
-        link.feed(self.now, frame(Message::Join(join(name))));
+        let mut link = self.links.accept(self.now, &hello, Role::Decode, outbox);
+        link.feed(self.now, LinkInput::Frame(Frame::Join(join(name))));
         link
     }
 
@@ -107,7 +102,7 @@ fn a_follower_sends_the_storage_policy_before_it_answers_a_join() {
     replica.apply(&entry);
     link.feed(link.deadline(), LinkInput::Tick);
     let sent = replica.take_sent();
-    let [Frame::StoragePolicy(policy), Frame::Message(Message::Joined { node, epoch })] = &sent[..] else { panic!("{sent:?}") };
+    let [Frame::StoragePolicy(policy), Frame::Joined { node, epoch }] = &sent[..] else { panic!("{sent:?}") };
     assert_eq!((policy.evictions.len(), link.member()), (1, Some((*node, *epoch))));
 }
 
@@ -132,11 +127,11 @@ fn joins_are_bounded_for_each_link_and_for_the_replica() {
     let replica = Replica::new();
     let mut links: Vec<_> = (0..64).map(|number| replica.joining(&format!("d{number}"))).collect();
     links.iter_mut().for_each(|link| _ = proposal(link));
-    links[0].feed(replica.now, frame(Message::Join(join("d0"))));
+    links[0].feed(replica.now, LinkInput::Frame(Frame::Join(join("d0"))));
     assert!(links[0].poll_output().is_none() && replica.joining("late").poll_output().is_none());
-    assert_eq!(replica.take_sent(), [Message::NotNow("too many joins at a time".into()).into()]);
+    assert_eq!(replica.take_sent(), [Frame::NotNow("too many joins at a time".into())]);
     links[0].feed(replica.now, LinkInput::Proposed(Err("no leader".into())));
-    assert_eq!(replica.take_sent(), [Message::NotNow("no leader".into()).into()]);
+    assert_eq!(replica.take_sent(), [Frame::NotNow("no leader".into())]);
     proposal(&mut replica.joining("late"));
 }
 
@@ -144,8 +139,8 @@ fn joins_are_bounded_for_each_link_and_for_the_replica() {
 fn a_node_that_speaks_for_another_loses_its_link() {
     let replica = Replica::new();
     let ((mut link, ..), (_other, node, epoch)) = (replica.joined("d"), replica.joined("other"));
-    for message in [Message::Heartbeat { node, epoch, load: Load::default() }, Message::Leave { node, epoch }] {
-        link.feed(replica.now, frame(message));
+    for message in [Frame::Heartbeat { node, epoch, load: Load::default() }, Frame::Leave { node, epoch }] {
+        link.feed(replica.now, LinkInput::Frame(message));
         assert!(matches!((link.poll_output(), link.poll_output()), (Some(LinkOutput::Close(_)), None)));
     }
 }

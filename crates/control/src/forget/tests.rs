@@ -1,8 +1,8 @@
 //! A leader and its nodes, a second at a time.
 
-use millrace_core::cluster::Answer;
-use millrace_core::layout::{KvDtype, KvLayout, KvParts};
-use millrace_core::message::{Join, Load, ModelIdentity, Role};
+use millrace_cluster::cluster::Answer;
+use millrace_types::layout::{KvDtype, KvLayout, KvParts};
+use millrace_types::message::{Join, Load, ModelIdentity, Role};
 
 use super::*;
 use crate::nodes::LinkId;
@@ -27,7 +27,7 @@ impl World {
     fn apply(&self, command: &Command) -> Answer {
         let mut cluster = self.leader.cluster.write();
         let index = cluster.applied() + 1;
-        cluster.apply(index, command)
+        cluster.apply_entry(index, &command.clone().into())
     }
 
     /// A name that begins with `p` is a prefill node's.
@@ -40,7 +40,7 @@ impl World {
         let instance = self.leader.cluster.read().applied().into();
         let join = Join { name: name.into(), role, address: "127.0.0.1:9".into(), instance, pid: 1, model, slots: 4 };
         let Answer::Joined { node, epoch } = self.apply(&Command::Join(join)) else { panic!("joined") };
-        let link = self.leader.nodes.attach(self.now, name, instance, Arc::new(|_| true));
+        let link = self.leader.nodes.connect(self.now, name, instance, Arc::new(|_| true));
         self.leader.nodes.joined(name, link, (node, epoch));
         self.running.push((name, link, (node, epoch)));
         self.heartbeats();

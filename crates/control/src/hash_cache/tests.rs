@@ -1,7 +1,7 @@
 //! Compares cached block hashes with plain ones, and checks what is reused and what is evicted.
 
-use millrace_core::identity::{Fingerprint, TenantKey, block_names};
-use millrace_core::sampling::mix;
+use millrace_types::identity::{Fingerprint, TenantKey, block_names};
+use millrace_types::sampling::mix;
 
 use super::*;
 
@@ -35,9 +35,11 @@ impl Conversation {
     fn images(&self) -> PromptImages {
         let mut images = PromptImages::default();
         for tiles in self.spans.chunk_by(|a, b| a.1 == b.1) {
-            let mut image = PromptImage::default();
-            image.digest = tiles[0].1;
-            image.spans = tiles.iter().map(|(start, _)| *start).collect();
+            let image = PromptImage {
+                digest: tiles[0].1,
+                spans: tiles.iter().map(|(start, _)| *start).collect(),
+                ..PromptImage::default()
+            };
             images.images.push(image);
         }
         images

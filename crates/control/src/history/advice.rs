@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use millrace_core::ids::NodeId;
+use millrace_types::ids::NodeId;
 
 use super::{Capacity, Cause, ChangeCount, Forecast, Part, Place, Tally};
 
@@ -48,7 +48,6 @@ pub enum Remedy {
 
 /// A node, or a tier as that node sees it, at which tokens were missed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Fault {
     pub node: NodeId,
     pub place: Option<Place>,
@@ -57,7 +56,6 @@ pub struct Fault {
 }
 
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct Action {
     pub remedy: Remedy,
     /// The share of all prompt tokens that would hit in addition.

@@ -9,8 +9,8 @@
 
 use std::ops::Range;
 
-use millrace_core::identity::{Chain, Fingerprint};
-use millrace_core::sampling::mix;
+use millrace_types::identity::{Chain, Fingerprint};
+use millrace_types::sampling::mix;
 use serde::{Deserialize, Serialize};
 
 use super::summary::short;
@@ -46,7 +46,7 @@ impl Anchors {
     }
 
     /// Keeps only what another gateway needs to copy them.
-    pub fn drop_positions(&mut self) {
+    pub(crate) fn drop_positions(&mut self) {
         self.ends = Vec::new();
         self.hashes.shrink_to_fit();
     }

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use millrace_core::ids::NodeId;
+use millrace_types::ids::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::Change;
@@ -12,7 +12,6 @@ pub(super) const NOTABLE_TOKENS_MIN: u32 = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum Cause {
     /// No earlier prompt had them.
     New,
@@ -105,7 +104,6 @@ impl Cause {
 /// Where blocks are or were.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum Place {
     Memory,
     Disk,
@@ -125,7 +123,6 @@ impl Place {
 
 /// A cause, with what is known about it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Reason {
     pub cause: Cause,
     /// The node that has or had the blocks.
@@ -156,7 +153,6 @@ impl Reason {
 
 /// Consecutive tokens of a prompt that were computed for one reason.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Span {
     pub tokens: Range<u32>,
     pub reason: Reason,
@@ -164,7 +160,6 @@ pub struct Span {
 
 /// Why each computed token of a prompt was computed.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Explanation {
     /// In the order of the prompt. With the cached tokens they add up to it.
     pub spans: Vec<Span>,

@@ -21,7 +21,6 @@ const COMMON_START_TOKENS_MAX: u32 = 256;
 /// The first thing in which two requests differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum Part {
     /// Or its weights, or its adapter.
     Model,
@@ -52,7 +51,6 @@ impl Part {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Change {
     pub part: Part,
     /// So many tokens are known to be the same.
@@ -68,7 +66,6 @@ pub struct Change {
 
 /// How a prompt compares with the one that its client named.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Diagnosis {
     Hit,
     /// It has the whole earlier prompt, but that was not cached where it ran.
@@ -210,7 +207,7 @@ impl Summary {
         let same_tokens = if is_continued { earlier.whole_tokens() } else { by_marks.max(hit) };
         let has_diverged = !is_continued && earlier.whole_tokens() > same_tokens;
         let same_messages = self.same_messages(earlier);
-        let has_other_weights = self.weights.zip(earlier.weights).is_some_and(|(own, earlier)| own != earlier);
+        let has_other_weights = self.weights != earlier.weights;
         let part = match () {
             () if has_other_weights || (&self.model, self.adapter) != (&earlier.model, earlier.adapter) => Part::Model,
             () if self.salt != earlier.salt => Part::Salt,

@@ -7,8 +7,8 @@ mod loads;
 
 use std::ops::Range;
 
-use millrace_core::ids::NodeId;
-use millrace_core::message::ShortLoad;
+use millrace_types::ids::NodeId;
+use millrace_types::message::ShortLoad;
 
 use super::cause::NOTABLE_TOKENS_MIN;
 use super::change::Comparison;
@@ -21,7 +21,6 @@ const RESTART_DOUBT_MS: u64 = 3_600_000;
 
 /// What a request found where it ran.
 #[derive(Clone, Copy, Debug, Default)]
-#[non_exhaustive]
 pub struct Found {
     /// `None` for a request that has not run.
     pub node: Option<NodeId>,
@@ -356,7 +355,7 @@ fn resolve(computed: &[Range<u32>], claims: &[Claim]) -> Explanation {
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::sampling::mix;
+    use millrace_types::sampling::mix;
 
     use super::*;
 

@@ -3,9 +3,9 @@
 //! The [curve](super::curve) is that of one LRU cache. A cluster acts like a somewhat smaller one, because its nodes fill unevenly and
 //! running requests take blocks. That factor is fitted to the measured hit rate, within bounds, and taken to hold at every size.
 
-use millrace_core::ids::NodeId;
-use millrace_core::layout::{KvLayout, Windows};
-use millrace_core::message::{CacheUse, StoreLoad, TierLoad};
+use millrace_types::ids::NodeId;
+use millrace_types::layout::{KvLayout, Windows};
+use millrace_types::message::{CacheUse, StoreLoad, TierLoad};
 
 use super::Reuses;
 
@@ -41,7 +41,6 @@ impl BlockSize {
 
 /// What one node can hold.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct NodeCapacity {
     pub node: NodeId,
     pub(super) pool_blocks: u64,
@@ -58,7 +57,7 @@ pub(super) struct TierSize {
 }
 
 impl NodeCapacity {
-    /// From a node's last reports. `total_blocks` are its heartbeat's. Nodes of 0.4 and older send no `cache`.
+    /// From a node's last reports. `total_blocks` are its heartbeat's. `cache` is `None` before its first such report.
     #[must_use]
     pub fn new(node: NodeId, total_blocks: u64, block: BlockSize, reports: (&TierLoad, Option<&CacheUse>)) -> Self {
         let (tiers, cache) = reports;

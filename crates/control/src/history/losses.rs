@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use millrace_core::ids::{Epoch, NodeId};
-use millrace_core::message::{Evict, LossReason, LossReport};
-use millrace_core::planted::{TierBug, planted_tier};
+use millrace_types::ids::{Epoch, NodeId};
+use millrace_types::message::{Evict, LossReason, LossReport};
+use millrace_types::planted::{Bug, planted};
 use serde::{Deserialize, Serialize};
 
 use super::summary::{TierState, short};
@@ -46,7 +46,7 @@ impl Losses {
     }
 
     /// Whether a node lost the block so shortly before a placement that the KV index may still have listed it.
-    pub fn has_just_left(&self, node: NodeId, start: Start) -> bool {
+    pub(crate) fn has_just_left(&self, node: NodeId, start: Start) -> bool {
         let reported_ms = start.at_ms.saturating_sub(INDEX_LAG_MS)..=start.at_ms + REPORT_LAG_MS;
         self.all().any(|loss| loss.node == node.0 && reported_ms.contains(&loss.at_ms))
     }
@@ -73,7 +73,7 @@ impl Operations {
     }
 
     fn note_all_written(&mut self, (node, epoch): (NodeId, Epoch), clock: u64) {
-        if self.all_written.len() > 2 * millrace_core::cluster::NODES_MAX {
+        if self.all_written.len() > 2 * millrace_types::limits::NODES_MAX {
             self.all_written.pop_first();
         }
         let [older, newer] = self.all_written.entry(node).or_default();
@@ -168,7 +168,7 @@ impl History {
         let keeper = missed.survey.holdings.iter().find(|holding| holding.node == node && !holding.is_lost);
         match keeper {
             None => Fate::Inferred(Reason::on(Cause::NodeLost, node)),
-            Some(keeper) if keeper.epoch != epoch && planted_tier(TierBug::LostNodePassedOver) => {
+            Some(keeper) if keeper.epoch != epoch && planted(Bug::LostNodePassedOver) => {
                 Fate::Inferred(Reason::on(Cause::PassedOver, node))
             }
             Some(keeper) if keeper.epoch != epoch => self.fate_after_restart(missed, keeper, epoch),
@@ -210,7 +210,7 @@ impl History {
         match loss.cause {
             Some(Cause::Deleted) => Fate::Reported(self.deletion(missed, reason(Cause::Deleted))),
             Some(Cause::Unknown) => Fate::Unknown,
-            Some(_) if planted_tier(TierBug::LostHistoryCalledNew) => Fate::Reported(Reason::of(Cause::New)),
+            Some(_) if planted(Bug::LostHistoryCalledNew) => Fate::Reported(Reason::of(Cause::New)),
             Some(cause) => Fate::Reported(reason(cause)),
             None if self.was_deleted(missed) => Fate::Reported(self.deletion(missed, on_shared(Cause::Deleted))),
             None if missed.survey.holdings.iter().any(|holding| holding.shared == TierState::Full) => {

@@ -1,11 +1,11 @@
 //! A prompt as hashes under its tenant's key. Without the key they say nothing of its text.
 
-use millrace_core::identity::{Chain, Fingerprint, TenantKey};
-use millrace_core::ids::{BlockHash, Epoch, NodeId, TokenId};
-use millrace_core::message::StoreLoad;
-use millrace_core::route::Candidate;
-use millrace_core::route::reads::Reach;
-use millrace_core::sampling::mix;
+use crate::route::Candidate;
+use crate::route::reads::Reach;
+use millrace_types::identity::{Chain, Fingerprint, TenantKey};
+use millrace_types::ids::{BlockHash, Epoch, NodeId, TokenId};
+use millrace_types::message::StoreLoad;
+use millrace_types::sampling::mix;
 use serde::{Deserialize, Serialize};
 
 use super::anchors::Anchors;
@@ -18,24 +18,8 @@ const MARK_DIVISOR: u32 = 16;
 /// A prompt that is no chat is recognised by so many last tokens.
 const ENDING_TOKENS: usize = 64;
 
-/// Hashes of the parts of a chat. They have no key yet, so they are not kept beyond their request.
-#[derive(Clone, Debug, Default)]
-#[non_exhaustive]
-pub struct Outline {
-    pub tools: u64,
-    /// The same for any order of the tools.
-    pub tool_set: u64,
-    /// The system messages at the start.
-    pub system: u64,
-    /// What else the template gets.
-    pub settings: u64,
-    /// Each of the other messages.
-    pub messages: Vec<u64>,
-}
-
 /// The names of a prompt's full blocks, and what each live node was believed to hold of them.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct Survey {
     pub names: Vec<BlockHash>,
     pub holdings: Vec<Holding>,
@@ -46,7 +30,6 @@ pub struct Survey {
 }
 
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct Holding {
     pub node: NodeId,
     pub epoch: Epoch,
@@ -75,7 +58,7 @@ pub(super) enum TierState {
 
 impl Holding {
     /// What a node held that has not returned from an outage.
-    pub(crate) const fn lost(prefix: millrace_core::holders::Prefix, epoch: Epoch) -> Self {
+    pub(crate) const fn lost(prefix: millrace_cluster::holders::Prefix, epoch: Epoch) -> Self {
         Self {
             node: prefix.node,
             epoch,
@@ -118,7 +101,6 @@ impl TierState {
 /// What is remembered of a prompt, and sent to the other gateways.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Summary {
     /// Its response's, the high half first.
     pub(super) id: [u64; 2],
@@ -139,8 +121,8 @@ pub struct Summary {
     pub(super) marks: Vec<u64>,
     pub(super) end: u64,
     pub(super) ending: u64,
-    /// The start of its fingerprint. Gateways before 0.8 do not send it.
-    pub(super) weights: Option<u64>,
+    /// The start of its fingerprint.
+    pub(super) weights: u64,
     pub(super) adapter: u64,
     pub(super) salt: u64,
     pub(super) tools: u64,
@@ -151,7 +133,7 @@ pub struct Summary {
     pub(super) messages: Vec<u32>,
     /// Those of the text that the history did not know.
     pub(super) anchors: Anchors,
-    /// The token at which that text begins. Gateways before 0.6 do not send it.
+    /// The token at which that text begins; `None` if no anchors were taken.
     pub(super) anchored_from: Option<u32>,
 }
 
@@ -170,7 +152,7 @@ impl Summary {
             block_tokens: block_tokens.into(),
             end: survey.names.last().map_or(0, short),
             ending: short(&parts.tail(&spec.tokens[spec.tokens.len().saturating_sub(ENDING_TOKENS)..])),
-            weights: survey.fingerprint.0.first_chunk().map(|start| u64::from_le_bytes(*start)),
+            weights: survey.fingerprint.0.first_chunk().map_or(0, |start| u64::from_le_bytes(*start)),
             adapter: spec.options.adapter.as_ref().map_or(0, |adapter| short(&chain(&adapter.digest.0).tail(&[]))),
             salt: short(&chain(&spec.cache_salt).tail(&[])),
             marks: depths(block_tokens.into()).map_while(|depth| survey.names.get(depth as usize - 1)).map(short).collect(),

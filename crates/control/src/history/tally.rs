@@ -2,7 +2,7 @@
 
 use std::ops::AddAssign;
 
-use millrace_core::route::Speed;
+use crate::route::Speed;
 use serde::{Deserialize, Serialize};
 
 use super::{Cause, Explanation, Part, Place};
@@ -11,10 +11,9 @@ use super::{Cause, Explanation, Part, Place};
 const SOURCES_MAX: usize = 32;
 const TIERS: [&str; 4] = ["memory", "disk", "shared", "peer"];
 
-/// Its JSON is what gateways of 0.4 exchange, with more fields.
+/// Sums over prompts: their hits by tier, and their misses by cause. Gateways exchange it as JSON.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Tally {
     pub requests: u64,
     pub prompt_tokens: u64,
@@ -34,7 +33,6 @@ pub struct Tally {
 
 /// The prompts that missed because of one kind of change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
-#[non_exhaustive]
 pub struct ChangeCount {
     /// A message's index is that of the first such prompt.
     pub part: Part,

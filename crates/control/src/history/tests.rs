@@ -6,15 +6,15 @@ mod reruns;
 
 use std::collections::BTreeMap;
 
-use millrace_core::identity::{Chain, Fingerprint, TenantKey, block_names};
-use millrace_core::ids::{BlockHash, Epoch, NodeId};
-use millrace_core::message::{Evict, LoadEnd, LoadSource, LossReason, LossReport, LostBlocks, ShortLoad};
-use millrace_core::route::reads::Reach;
-use millrace_core::sampling::{Sampling, mix};
+use crate::route::reads::Reach;
+use millrace_types::identity::{Chain, Fingerprint, TenantKey, block_names};
+use millrace_types::ids::{BlockHash, Epoch, NodeId};
+use millrace_types::message::{Evict, LoadEnd, LoadSource, LossReason, LossReport, LostBlocks, ShortLoad};
+use millrace_types::sampling::{Sampling, mix};
 
 use super::summary::TierState;
 use super::*;
-use crate::types::RequestSpec;
+use crate::types::{Outline, RequestSpec};
 
 const BLOCK: u16 = 16;
 const HERE: NodeId = NodeId(1);
@@ -151,11 +151,7 @@ fn after(first: &Chat, between: impl FnOnce(&mut History), second: &Chat) -> Str
 }
 
 fn fetch(own_blocks: u32, holder_blocks: u32) -> Option<Reach> {
-    let mut plan = Reach::default();
-    plan.memory_blocks = own_blocks;
-    plan.peer_blocks = holder_blocks - own_blocks;
-    plan.holder = Some(THERE);
-    Some(plan)
+    Some(Reach { memory_blocks: own_blocks, peer_blocks: holder_blocks - own_blocks, holder: Some(THERE), ..Reach::default() })
 }
 
 #[test]
@@ -308,8 +304,7 @@ fn a_block_that_no_node_lists_has_the_fate_of_its_keeper() {
 
     let restarted = there(|there| there.epoch = Epoch(2));
     assert_eq!(after(&first, |_| {}, &restarted), "node_lost 480 on 2, new 165");
-    let mut written = LossReport::default();
-    written.is_all_written = true;
+    let written = LossReport { is_all_written: true, ..LossReport::default() };
     assert_eq!(after(&first, |history| history.lost(1, (THERE, Epoch(1)), &written), &restarted), "unknown 480, new 165");
 
     let to_shared = lost(THERE, LossReason::OnSharedStorage);

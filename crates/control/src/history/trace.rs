@@ -1,21 +1,12 @@
 //! A prompt as the hash ids of a trace. An id names a block and all tokens before it.
 
-use millrace_core::sampling::mix;
-use serde::Serialize;
+use millrace_admin::trace::BlockRun;
+use millrace_types::sampling::mix;
 
 use super::summary::{Summary, Survey, TRACE_BLOCK_TOKENS, short};
 
 /// A fine block doubles in size once this many blocks of its size fit before it. A shared prefix thus loses under 1/32 of its length.
 const BLOCKS_BEFORE_DOUBLING: u32 = 64;
-
-/// Consecutive blocks of one size. The last block of a prompt may be partial.
-#[derive(Clone, Debug, Serialize)]
-#[non_exhaustive]
-pub struct BlockRun {
-    /// The tokens of each block.
-    pub block_size: u32,
-    pub hash_ids: Vec<u64>,
-}
 
 impl Survey {
     /// The prompt's hash ids in a trace: one for each [`TRACE_BLOCK_TOKENS`], the last of them partial.
@@ -56,7 +47,7 @@ impl Survey {
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::ids::BlockHash;
+    use millrace_types::ids::BlockHash;
 
     use super::*;
 

@@ -3,18 +3,17 @@
 //! A coordinator serves its own weights until the log has a choice. One that has none puts the nodes' first weights into the log.
 //! See `docs/fine-tunes.md`.
 
-use millrace_core::cluster::weights::{Cause, Choice, WeightsChange, WeightsDigest};
-use millrace_core::cluster::{Cluster, Entry, Node};
-use millrace_core::identity::Fingerprint;
-use millrace_core::message::ModelIdentity;
-use millrace_core::planted::{OperationBug, planted_operation};
+use millrace_cluster::cluster::weights::{Cause, Choice, WeightsChange, WeightsDigest};
+use millrace_cluster::cluster::{Cluster, Entry, Node};
+use millrace_types::identity::Fingerprint;
+use millrace_types::message::ModelIdentity;
+use millrace_types::planted::{Bug, planted};
 
 use super::Served;
 use crate::gateway::Gateway;
 
 /// The live nodes of a model that have one fingerprint.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Loaded {
     pub model: ModelIdentity,
     pub nodes: Vec<String>,
@@ -75,7 +74,7 @@ impl Gateway {
         // The caller may hold the lock.
         let cluster = self.cluster.read_recursive();
         let mut weights = self.serving_weights(&cluster, served).map(|(weights, _)| weights);
-        if planted_operation(OperationBug::StandbyTakesOver) && self.has_only_standby(&cluster, served) {
+        if planted(Bug::StandbyTakesOver) && self.has_only_standby(&cluster, served) {
             weights = None;
         }
         let is_allowed = |model: &ModelIdentity| match required {

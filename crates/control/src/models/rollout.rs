@@ -2,9 +2,9 @@
 //!
 //! Kubernetes rolls each role's pool by itself, so one pool can be replaced while another's first pod waits for a GPU.
 
-use millrace_core::cluster::Node;
-use millrace_core::message::Role;
-use millrace_core::planted::{OperationBug, planted_operation};
+use millrace_cluster::cluster::Node;
+use millrace_types::message::Role;
+use millrace_types::planted::{Bug, planted};
 
 const ROLES: [Role; 2] = [Role::Prefill, Role::Decode];
 
@@ -34,7 +34,7 @@ impl Pools {
     }
 
     pub fn add(&mut self, node: &Node) {
-        let is_decode = node.role == Role::Decode || planted_operation(OperationBug::RolesCountedTogether);
+        let is_decode = node.role == Role::Decode || planted(Bug::RolesCountedTogether);
         self.0[usize::from(is_decode)] += 1;
     }
 
@@ -43,7 +43,7 @@ impl Pools {
     }
 
     /// The stage of a rollout from `serving` to these. A role that the serving weights lack does not count.
-    pub fn stage_against(self, serving: Self) -> Stage {
+    pub(crate) fn stage_against(self, serving: Self) -> Stage {
         let roles = || (0..ROLES.len()).filter(|role| serving.0[*role] > 0);
         let has_caught_up = |role: &usize| self.0[*role] >= serving.0[*role];
         if self.total() == 0 || !roles().all(|role| has_caught_up(&role)) {

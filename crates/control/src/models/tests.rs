@@ -1,18 +1,17 @@
 //! Joins, binding, placement and migration with nodes of several models.
 
-use millrace_core::cluster::{Answer, Command, Entry, NodeState};
-use millrace_core::identity::TenantKey;
-use millrace_core::ids::{NodeId, ReplicaId, RequestId};
-use millrace_core::layout::{KvDtype, KvLayout, KvParts};
-use millrace_core::message::{Join, Load, Message, Role, StoreLoad, TierLoad};
-use millrace_core::sampling::Sampling;
+use millrace_cluster::cluster::{Answer, Command, Entry, NodeState};
+use millrace_types::identity::TenantKey;
+use millrace_types::ids::{NodeId, ReplicaId, RequestId};
+use millrace_types::layout::{KvDtype, KvLayout, KvParts};
+use millrace_types::message::{Frame, Join, Load, Role, StoreLoad, TierLoad};
 
 use super::*;
 use crate::decisions::Decisions;
 use crate::join;
-use crate::request::Request;
+use crate::request::RequestState;
 use crate::routing::Routing;
-use crate::types::{DEFAULT_TENANT, Extras, Prompt, SubmitError};
+use crate::types::{DEFAULT_TENANT, RequestSpec, SubmitError};
 
 const CONFIG: u8 = 100;
 
@@ -34,17 +33,20 @@ fn joining(name: &str, model: ModelIdentity) -> Join {
     Join { name: name.into(), role: Role::Decode, address: "127.0.0.1:9".into(), instance: 1, pid: 1, model, slots: 64 }
 }
 
+fn spec() -> RequestSpec {
+    RequestSpec::greedy(DEFAULT_TENANT.into(), vec![7; 40], 4)
+}
+
 struct Replica {
     gateway: Gateway,
     now: Instant,
 }
 
 impl Replica {
-    fn new(version: u8, models: Vec<Served>) -> Self {
+    fn new(models: Vec<Served>) -> Self {
         let now = Instant::now();
         let routing = Routing::new(now, Decisions::default());
         let gateway = Gateway::serving(ReplicaId(1), Models::new(models), Arc::default(), Arc::default(), routing);
-        gateway.cluster.write().apply_entry(1, &Entry::RaiseVersion { to: version });
         let replica = Self { gateway, now };
         replica.apply(&Command::PutTenant { name: DEFAULT_TENANT.into(), key: TenantKey([5; 32]) });
         replica
@@ -53,7 +55,7 @@ impl Replica {
     fn apply(&self, command: &Command) -> Answer {
         let mut cluster = self.gateway.cluster.write();
         let index = cluster.applied() + 1;
-        let answer = cluster.apply(index, command);
+        let answer = cluster.apply_entry(index, &command.clone().into());
         Cluster::restore(&cluster.snapshot()).unwrap().check();
         answer
     }
@@ -66,12 +68,12 @@ impl Replica {
     }
 
     fn link(&self, name: &str, config: u8) -> crate::nodes::LinkId {
-        let link = self.gateway.nodes.attach(self.now, name, 1, Arc::new(|_| true));
+        let link = self.gateway.nodes.connect(self.now, name, 1, Arc::new(|_| true));
         self.gateway.nodes.reported_config(name, link, [config; 32]);
         link
     }
 
-    fn refusal(&self, model: ModelIdentity, config: u8) -> Option<Message> {
+    fn refusal(&self, model: ModelIdentity, config: u8) -> Option<Frame> {
         self.link("new", config);
         let who = join::Identity { name: "new".into(), role: Role::Decode, instance: 1 };
         join::refusal(&self.gateway, self.now, &who, &joining("new", model))
@@ -85,35 +87,32 @@ impl Replica {
         self.gateway.usable_nodes(self.now, self.gateway.models.named(name).unwrap()).iter().map(|node| node.node).collect()
     }
 
-    fn request(&self) -> Request {
-        let sampling = Sampling { temperature: 0.0, top_p: 1.0, top_k: 0, seed: 0, max_new: 4, eos: vec![], ignore_eos: false };
-        let (tokens, tenant) = (vec![7; 40], DEFAULT_TENANT.into());
-        let prompt = Prompt { tokens, sampling, tenant, cache_salt: vec![], ttft_max: None, answer: None, trace: [0; 25] };
-        Request::new(self.now, RequestId(1), prompt)
+    fn request(&self) -> RequestState {
+        RequestState::new(self.now, RequestId(1), spec())
     }
 }
 
 #[test]
 fn nodes_of_other_weights_neither_serve_nor_make_a_gateway_ready() {
-    let replica = Replica::new(2, vec![local("m", 2)]);
+    let replica = Replica::new(vec![local("m", 2)]);
     replica.member("old", model("m", 1), CONFIG);
     assert!(!replica.gateway.can_serve(replica.now));
     let (bound, mut request) = (replica.bind("m", None).unwrap(), replica.request());
-    let placed = bound.place(replica.now, &mut request, &[]).map(drop);
+    let placed = bound.route(replica.now, &mut request, &[]).map(drop);
     assert!(matches!(bound.admit(replica.now, &mut request, placed), Err(SubmitError::NoNodes { .. })));
     assert_eq!(replica.bind("m", Some(1)).err(), Some(Unbound::Fingerprint("m".into())));
 }
 
 #[test]
 fn retries_and_drains_stay_within_the_bound_weights() {
-    let replica = Replica::new(3, vec![weightless("m")]);
+    let replica = Replica::new(vec![weightless("m")]);
     let (old, new) = (replica.member("old", model("m", 1), CONFIG), replica.member("new", model("m", 2), CONFIG));
     let bound = replica.bind("m", None).unwrap();
-    let peer = bound.place(replica.now, &mut replica.request(), &[old]).unwrap().prefill;
+    let peer = bound.route(replica.now, &mut replica.request(), &[old]).unwrap().prefill;
     assert_eq!(peer.node, old, "a node that failed is better than one with other weights");
     replica.apply(&Command::SetState { node: old, state: NodeState::Draining });
     assert_eq!(replica.usable("m"), [new]);
-    assert!(bound.place(replica.now, &mut replica.request(), &[]).is_err());
+    assert!(bound.route(replica.now, &mut replica.request(), &[]).is_err());
     assert!(!bound.to_be_emptied(replica.now, &peer, 40));
     replica.member("spare", model("m", 1), CONFIG);
     assert!(bound.to_be_emptied(replica.now, &peer, 40));
@@ -123,7 +122,7 @@ fn retries_and_drains_stay_within_the_bound_weights() {
 
 #[test]
 fn weights_are_adopted_only_with_the_same_name_config_and_tokenizer() {
-    let replica = Replica::new(3, vec![weightless("m")]);
+    let replica = Replica::new(vec![weightless("m")]);
     replica.member("config", model("m", 1), CONFIG + 1);
     replica.member("tokenizer", ModelIdentity { tokenizer: [9; 32], ..model("m", 2) }, CONFIG);
     replica.member("name", model("n", 3), CONFIG);
@@ -135,7 +134,7 @@ fn weights_are_adopted_only_with_the_same_name_config_and_tokenizer() {
 
 #[test]
 fn the_order_of_links_does_not_choose_the_weights() {
-    let replica = Replica::new(3, vec![weightless("m")]);
+    let replica = Replica::new(vec![weightless("m")]);
     replica.apply(&Command::Join(joining("unheard", model("m", 1))));
     replica.member("new", model("m", 2), CONFIG);
     assert_eq!(replica.usable("m"), []);
@@ -145,14 +144,14 @@ fn the_order_of_links_does_not_choose_the_weights() {
 
 #[test]
 fn a_node_belongs_to_the_model_of_its_name_else_of_its_fingerprint() {
-    let replica = Replica::new(3, vec![local("a", 1), local("b", 1)]);
+    let replica = Replica::new(vec![local("a", 1), local("b", 1)]);
     let [a, b, unnamed] = ["a", "b", "path"].map(|name| replica.member(name, model(name, 1), CONFIG));
     assert_eq!((replica.usable("a"), replica.usable("b")), (vec![a, unnamed], vec![b]));
 }
 
 #[test]
 fn a_refusal_names_the_difference_and_needs_all_replicas() {
-    let replica = Replica::new(3, vec![local("a", 1), weightless("b")]);
+    let replica = Replica::new(vec![local("a", 1), weightless("b")]);
     assert_eq!((replica.refusal(model("a", 1), 1), replica.refusal(model("b", 7), CONFIG)), (None, None));
     let int8 = |name| ModelIdentity { layout: KvLayout { dtype: KvDtype::Int8, ..model(name, 1).layout }, ..model(name, 1) };
     for (model, config, word, again) in [
@@ -165,30 +164,19 @@ fn a_refusal_names_the_difference_and_needs_all_replicas() {
     ] {
         let refusal = replica.refusal(model, config).unwrap();
         assert!(
-            matches!(&refusal, Message::JoinRefused { reason, retry } if reason.contains(word) && *retry == again),
+            matches!(&refusal, Frame::JoinRefused { reason, retry } if reason.contains(word) && *retry == again),
             "{refusal:?}"
         );
         assert_eq!(join::defer(refusal.clone(), &[Some(false); 2]), refusal);
         for other in [Some(true), None] {
-            assert!(matches!(join::defer(refusal.clone(), &[Some(false), other]), Message::NotNow(_)));
+            assert!(matches!(join::defer(refusal.clone(), &[Some(false), other]), Frame::NotNow(_)));
         }
     }
 }
 
 #[test]
-fn a_second_model_waits_for_cluster_version_3() {
-    let replica = Replica::new(2, vec![local("a", 1), local("b", 2)]);
-    assert!(matches!(replica.refusal(model("b", 2), CONFIG), Some(Message::NotNow(_))));
-    replica.member("a", model("a", 1), CONFIG);
-    let refused = replica.apply(&Command::Join(joining("b", model("b", 2))));
-    assert!(matches!(join::told(Ok(refused)), Message::NotNow(reason) if reason.contains("version 3")));
-    assert_eq!(replica.gateway.models.check_single_model_peer(&model("a", 1)), Ok(()));
-    assert!(replica.gateway.models.check_single_model_peer(&model("b", 2)).is_err());
-}
-
-#[test]
 fn the_state_forgets_a_model_with_its_last_node() {
-    let replica = Replica::new(3, vec![local("a", 1)]);
+    let replica = Replica::new(vec![local("a", 1)]);
     let node = replica.member("a", model("a", 1), CONFIG);
     replica.member("b", model("b", 2), CONFIG);
     let epoch = replica.gateway.cluster.read().node(node).unwrap().epoch;
@@ -199,7 +187,7 @@ fn the_state_forgets_a_model_with_its_last_node() {
 #[test]
 fn an_alias_finds_a_model_and_its_nodes_unless_it_is_another_models_name() {
     let aliased = |name: &str, alias: &str| weightless(name).with_alias(Some(alias.into()));
-    let replica = Replica::new(3, vec![aliased("org/m", "c0ffee"), aliased("org/n", "b"), local("b", 2)]);
+    let replica = Replica::new(vec![aliased("org/m", "c0ffee"), aliased("org/n", "b"), local("b", 2)]);
     assert!(replica.refusal(model("c0ffee", 1), CONFIG).is_none());
     let node = replica.member("old", model("c0ffee", 1), CONFIG);
     assert_eq!((replica.usable("org/m"), replica.usable("c0ffee")), (vec![node], vec![node]));
@@ -211,12 +199,12 @@ fn an_alias_finds_a_model_and_its_nodes_unless_it_is_another_models_name() {
 #[test]
 fn requests_with_one_prompt_cache_key_break_ties_alike() {
     let node_of = |id: u128, cache_key: u64| {
-        let replica = Replica::new(3, vec![local("m", 1)]);
+        let replica = Replica::new(vec![local("m", 1)]);
         ["a", "b", "c", "d"].into_iter().for_each(|name| _ = replica.member(name, model("m", 1), CONFIG));
-        let mut extras = Extras::default();
-        extras.options.cache_key = cache_key;
-        let mut request = Request::new(replica.now, RequestId(id), replica.request().prompt().clone()).with(extras);
-        replica.bind("m", None).unwrap().place(replica.now, &mut request, &[]).unwrap().prefill.node
+        let mut spec = spec();
+        spec.options.cache_key = cache_key;
+        let mut request = RequestState::new(replica.now, RequestId(id), spec);
+        replica.bind("m", None).unwrap().route(replica.now, &mut request, &[]).unwrap().prefill.node
     };
     let spread = |node: &dyn Fn(u64) -> NodeId| (1..=16).map(node).collect::<std::collections::BTreeSet<_>>().len();
     assert_eq!(spread(&|id| node_of(id.into(), 7)), 1);
@@ -226,7 +214,7 @@ fn requests_with_one_prompt_cache_key_break_ties_alike() {
 
 #[test]
 fn a_node_takes_work_once_its_pool_is_known_and_a_late_heartbeat_does_not_hide_the_pool() {
-    let replica = Replica::new(3, vec![local("m", 1)]);
+    let replica = Replica::new(vec![local("m", 1)]);
     let (gateway, now) = (&replica.gateway, replica.now);
     let served = gateway.models.iter().next().unwrap();
     let Answer::Joined { node, epoch } = replica.apply(&Command::Join(joining("a", model("m", 1)))) else { panic!("refused") };
@@ -242,7 +230,7 @@ fn a_node_takes_work_once_its_pool_is_known_and_a_late_heartbeat_does_not_hide_t
 
 #[test]
 fn history_on_shared_storage_counts_for_slo_admission() {
-    let replica = Replica::new(3, vec![local("m", 1)]);
+    let replica = Replica::new(vec![local("m", 1)]);
     let Answer::Joined { node, epoch } = replica.apply(&Command::Join(joining("a", model("m", 1)))) else { panic!("refused") };
     let (link, mut shared, mut tiers) = (replica.link("a", CONFIG), StoreLoad::default(), TierLoad::default());
     shared.up = true;
@@ -253,9 +241,9 @@ fn history_on_shared_storage_counts_for_slo_admission() {
     replica.gateway.nodes.reported_tiers("a", link, tiers);
     let place = |token: u32, ttft_ms: Option<u64>| {
         let ttft_max = ttft_ms.map(std::time::Duration::from_millis);
-        let prompt = Prompt { tokens: vec![token; 401], ttft_max, ..replica.request().prompt().clone() };
-        let mut request = Request::new(replica.now, RequestId(1), prompt);
-        replica.bind("m", None).unwrap().place(replica.now, &mut request, &[]).map(drop).map_err(|error| format!("{error:?}"))
+        let spec = RequestSpec { tokens: vec![token; 401], ttft_max, ..spec() };
+        let mut request = RequestState::new(replica.now, RequestId(1), spec);
+        replica.bind("m", None).unwrap().route(replica.now, &mut request, &[]).map(drop).map_err(|error| format!("{error:?}"))
     };
     place(7, None).unwrap();
     assert!(place(8, Some(600)).unwrap_err().contains("Overloaded"));
@@ -267,7 +255,7 @@ fn requests_wait_for_a_first_node_and_an_idle_model_needs_none() {
     use std::time::Duration;
 
     use crate::standby::{Availability, ScaleToZero};
-    let replica = Replica::new(3, vec![weightless("a"), local("b", 2)]);
+    let replica = Replica::new(vec![weightless("a"), local("b", 2)]);
     let (gateway, at) = (&replica.gateway, |seconds| replica.now + Duration::from_secs(seconds));
     let [a, b] = ["a", "b"].map(|name| gateway.models.named(name).unwrap());
     let recommended = |seconds, served| gateway.pools_of(at(seconds), served).recommended(Role::Decode);
@@ -322,7 +310,7 @@ impl Replica {
 
     /// The weights that serve the model `m` after a round of duties.
     fn weights(&self) -> u8 {
-        self.gateway.watch_weights(true);
+        self.gateway.watch_weights();
         self.commit(self.gateway.weights_entry());
         let cluster = self.gateway.cluster.read();
         self.gateway.serving_weights(&cluster, &self.gateway.served).unwrap().0[0]
@@ -332,7 +320,7 @@ impl Replica {
 #[test]
 fn only_the_operator_leaves_weights_whose_last_node_has_drained() {
     for served in [local("m", 1).with_digests([CONFIG; 32], None), weightless("m")] {
-        let replica = Replica::new(3, vec![served]);
+        let replica = Replica::new(vec![served]);
         let node = replica.member("old", model("m", 1), CONFIG);
         replica.member("trial", model("m", 2), CONFIG);
         assert_eq!(replica.weights(), 1);
@@ -351,12 +339,12 @@ fn only_the_operator_leaves_weights_whose_last_node_has_drained() {
 
 #[test]
 fn weights_that_come_after_the_last_node_has_left_stand_by_also_for_a_restarted_coordinator() {
-    let replica = Replica::new(3, vec![weightless("m")]);
+    let replica = Replica::new(vec![weightless("m")]);
     let node = replica.member("old", model("m", 1), CONFIG);
     assert_eq!(replica.weights(), 1);
     replica.apply(&Command::SetState { node, state: NodeState::Draining });
 
-    let restarted = Replica::new(3, vec![weightless("m")]);
+    let restarted = Replica::new(vec![weightless("m")]);
     *restarted.gateway.cluster.write() = Cluster::restore(&replica.gateway.cluster.read().snapshot()).unwrap();
     restarted.member("new", model("m", 2), CONFIG);
     assert_eq!((restarted.weights(), restarted.usable("m")), (1, vec![]));

@@ -17,11 +17,11 @@
 
 use std::time::Duration;
 
-use millrace_core::cluster::weights::{Cause, WeightsChange, WeightsDigest};
-use millrace_core::cluster::{Cluster, Entry, Node};
-use millrace_core::ids::{Epoch, NodeId};
-use millrace_core::message::Role;
-use millrace_core::planted::{OperationBug, planted_operation};
+use millrace_cluster::cluster::weights::{Cause, WeightsChange, WeightsDigest};
+use millrace_cluster::cluster::{Cluster, Entry, Node};
+use millrace_types::ids::{Epoch, NodeId};
+use millrace_types::message::Role;
+use millrace_types::planted::{Bug, planted};
 use tracing::info;
 
 use super::Served;
@@ -36,8 +36,6 @@ const ROLLOUT_WAIT: Duration = Duration::from_secs(90);
 pub(super) struct Watch {
     /// The weights that the nodes had first. It counts only while the log has no choice.
     first: Option<WeightsDigest>,
-    /// No coordinator is known to be too old for a choice in the log.
-    may_record: bool,
     /// The serving weights and the number of loaded ones, as they were last logged.
     logged: Option<(WeightsDigest, usize)>,
 }
@@ -76,8 +74,8 @@ impl Gateway {
         let timeout = self.routing.weights_timeout.get().copied().unwrap_or_default();
 
         // A gateway that holds requests is ready. Otherwise the rollout would not go on to the next coordinator.
-        let is_awaited = self.is_rolling_out(cluster, served) && !planted_operation(OperationBug::RolloutNotAwaited);
-        if is_awaited || planted_operation(OperationBug::HeldWithoutRollout) {
+        let is_awaited = self.is_rolling_out(cluster, served) && !planted(Bug::RolloutNotAwaited);
+        if is_awaited || planted(Bug::HeldWithoutRollout) {
             return Some(timeout.max(ROLLOUT_WAIT));
         }
         (!timeout.is_zero()).then_some(timeout)
@@ -130,7 +128,7 @@ impl Gateway {
             return false;
         }
         let is_chosen = self.weights_choice(&cluster, served).is_some_and(|choice| choice.weights == model.weights);
-        if is_chosen || planted_operation(OperationBug::WrongWeightsReady) {
+        if is_chosen || planted(Bug::WrongWeightsReady) {
             return true;
         }
         if model.weights != own {
@@ -145,14 +143,14 @@ impl Gateway {
             None => watch.first == Some(own) || peers.next().is_none(),
         };
         let replaces_others = self.nodes_of(&cluster, served).any(|node| node.state.usable() && node.model.weights != own);
-        is_unanimous || !replaces_others || !watch.may_record
+        is_unanimous || !replaces_others
     }
 
     /// Takes the state of the nodes, several times a second. O(models x nodes).
-    pub(crate) fn watch_weights(&self, may_record: bool) {
+    pub(crate) fn watch_weights(&self) {
         let cluster = self.cluster.read();
         for served in self.models.iter() {
-            self.watch_first(&cluster, served, may_record);
+            self.watch_first(&cluster, served);
             self.log_weights(&cluster, served);
         }
     }
@@ -188,25 +186,25 @@ impl Gateway {
     /// Whether a node's pool would otherwise roll on until the serving weights have no node of its role.
     fn waits_for_other_role(&self, cluster: &Cluster, served: &Served, node: &Node) -> bool {
         let awaited = self.awaited_role(cluster, served, node.model.weights);
-        awaited.is_some_and(|role| role != node.role) && !planted_operation(OperationBug::FastPoolNotHeld)
+        awaited.is_some_and(|role| role != node.role) && !planted(Bug::FastPoolNotHeld)
     }
 
     fn oldest(&self, cluster: &Cluster, served: &Served) -> Option<WeightsDigest> {
         self.adopt(cluster, served, |_| true).map(|model| model.weights)
     }
 
-    fn watch_first(&self, cluster: &Cluster, served: &Served, may_record: bool) {
+    fn watch_first(&self, cluster: &Cluster, served: &Served) {
         let watch = *served.watch.lock();
         let own = served.own_files().map(|own| own.weights);
         let mut first = watch.first;
         if first.is_none() || first != own {
             let oldest = self.oldest(cluster, served);
             // Without a log entry, a coordinator that restarts could not know what came before the oldest node.
-            if first.is_none() || oldest.is_some() && oldest == own || !may_record {
+            if first.is_none() || oldest.is_some() && oldest == own {
                 first = oldest;
             }
         }
-        *served.watch.lock() = Watch { first, may_record, ..watch };
+        *served.watch.lock() = Watch { first, ..watch };
     }
 
     /// The entry that records which weights came first, or this coordinator's ordered weights.
@@ -232,10 +230,10 @@ impl Gateway {
             |own: WeightsDigest| acts_as_last && own != serving || cluster.switches_to_files(&served.key, self.me, own);
         if let Some(own) = files.filter(|own| may_switch(*own)) {
             let has_nodes = matches!(self.stage(cluster, served, serving, own), Stage::Level | Stage::Ahead);
-            if !has_nodes && !planted_operation(OperationBug::SwitchWithoutNodes) {
+            if !has_nodes && !planted(Bug::SwitchWithoutNodes) {
                 return None;
             }
-            if planted_operation(OperationBug::SwitchAtLastNode) && self.up_with(cluster, served, serving).next().is_some() {
+            if planted(Bug::SwitchAtLastNode) && self.up_with(cluster, served, serving).next().is_some() {
                 return None;
             }
         }

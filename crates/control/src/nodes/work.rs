@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use millrace_core::cluster::Node;
-use millrace_core::message::{CacheUse, StorageFault, Work, WorkParts};
+use millrace_cluster::cluster::Node;
+use millrace_types::message::{CacheUse, StorageFault, Work, WorkParts};
 
 use super::{LinkId, Nodes};
 
@@ -28,23 +28,19 @@ impl Nodes {
 
     /// The same for the rest of its work.
     pub(crate) fn reported_work_parts(&self, name: &str, link: LinkId, parts: WorkParts) {
-        self.with_link(name, link, |process| process.work_parts = Some(parts));
-    }
-
-    pub(crate) fn takes_queue_reports(&self, node: &Node) -> bool {
-        self.table.read().process(&node.name, node.epoch).is_some_and(|process| process.details.takes_queue_reports)
+        self.with_link(name, link, |process| process.work_parts = parts);
     }
 
     /// The blocks that a member has for new requests beside `work`. The flex tier's count as free.
     pub(crate) fn free_blocks(&self, now: Instant, node: &Node, work: &Work) -> Option<u32> {
         let table = self.table.read();
         let process = table.process(&node.name, node.epoch)?;
-        let parts = process.work_parts.unwrap_or_default();
+        let parts = process.work_parts;
         let used_blocks = work.used_blocks.saturating_add(parts.awaited_blocks).saturating_sub(parts.flex_blocks);
         Some(process.seen(now).load.total_blocks.saturating_sub(used_blocks))
     }
 
-    /// What a member last reported of its work. Nodes of release 0.2 and older report none.
+    /// What a member last reported of its work; `None` before its first report.
     pub fn work(&self, node: &Node) -> Option<Work> {
         Some(self.table.read().process(&node.name, node.epoch)?.work.as_ref()?.work)
     }
@@ -57,12 +53,12 @@ impl Nodes {
         });
     }
 
-    /// The lost drives and damaged files that a member last reported. Nodes of release 0.4 and older report none.
+    /// The lost drives and damaged files that a member last reported.
     pub fn storage_faults(&self, node: &Node) -> Vec<StorageFault> {
         self.table.read().process(&node.name, node.epoch).map(|process| process.storage_faults.clone()).unwrap_or_default()
     }
 
-    /// What a member last reported of its cache. Nodes of release 0.4 and older report none.
+    /// What a member last reported of its cache; `None` before its first report.
     pub fn cache(&self, node: &Node) -> Option<CacheUse> {
         self.table.read().process(&node.name, node.epoch)?.cache.clone()
     }

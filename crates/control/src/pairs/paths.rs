@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use millrace_core::ids::NodeId;
-use millrace_core::route::Candidate;
+use crate::route::Candidate;
+use millrace_types::ids::NodeId;
 
 use super::PairFault;
 use crate::observe::Who;
@@ -146,7 +146,7 @@ impl Paths {
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::ids::Epoch;
+    use millrace_types::ids::Epoch;
 
     use super::*;
 

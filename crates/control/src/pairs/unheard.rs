@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use millrace_core::cluster::Node;
-use millrace_core::ids::{Epoch, NodeId};
+use millrace_cluster::cluster::Node;
+use millrace_types::ids::{Epoch, NodeId};
 
 use crate::nodes::FRESH;
 

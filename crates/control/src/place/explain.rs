@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use millrace_core::cluster::{Node, NodeState};
-use millrace_core::ids::{NodeId, RequestId, TokenId};
-use millrace_core::route::Candidate;
+use crate::route::Candidate;
+use millrace_cluster::cluster::{Node, NodeState};
+use millrace_types::ids::{NodeId, RequestId, TokenId};
 
 use super::filters::{Filter, Shortlist, Subject};
 use super::{NotPlaced, Preview};
@@ -18,7 +18,6 @@ use crate::types::{CachedAt, RequestSpec, SubmitError};
 
 /// A [`Preview`], and what the filters say of each node of the model.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Explained {
     pub preview: Preview,
     /// Sorted by name.
@@ -27,7 +26,6 @@ pub struct Explained {
 
 /// Whether a request can use a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Verdict {
     pub name: String,
     /// Leading blocks of the prompt that the node is believed to hold.
@@ -45,9 +43,8 @@ impl Gateway {
     /// Where a new request would go now, if it did not wait in the queue. Starts nothing. O(tokens + nodes).
     ///
     /// # Errors
-    /// The tenant is unknown, or the request's options need an upgrade to finish.
+    /// The tenant is unknown.
     pub fn explain_request(&self, now: Instant, spec: RequestSpec) -> Result<Explained, SubmitError> {
-        self.check_protocol(&spec)?;
         let key = spec.key_in(&self.cluster.read());
         let key = key.ok_or_else(|| SubmitError::NotReady(NotPlaced::NoTenant(spec.tenant.clone()).to_string()))?;
         let names = self.block_hashes(key, &spec, &spec.tokens);

@@ -9,13 +9,12 @@ mod tests;
 
 use std::time::Instant;
 
-use millrace_core::cluster::{Cluster, Node};
-use millrace_core::ids::{BlockHash, NodeId};
-use millrace_core::message::Role;
-use millrace_core::route::policy::Policy;
-use millrace_core::route::split::Split;
-use millrace_core::route::{Ask, Candidate};
-use millrace_core::version::Version;
+use crate::route::policy::Policy;
+use crate::route::split::Split;
+use crate::route::{Ask, Candidate};
+use millrace_cluster::cluster::{Cluster, Node};
+use millrace_types::ids::{BlockHash, NodeId};
+use millrace_types::message::Role;
 
 pub use self::reasons::Filter;
 use super::samples::SAMPLES_PER_COPY;
@@ -109,7 +108,6 @@ impl Gateway {
             charges_copies: false,
         };
         self.filter_suspect(subject, &mut list);
-        self.filter_releases(subject, &mut list);
         self.filter_capabilities(subject, &mut list);
         self.filter_adapter_and_role(subject, &mut list);
         self.find_samples(subject, &mut list);
@@ -145,14 +143,6 @@ impl Gateway {
         }
     }
 
-    fn filter_releases(&self, Subject { cluster, request, .. }: &Subject, list: &mut Shortlist) {
-        let needed = request.spec().options.min_version();
-        if needed > Version::MIN {
-            let is_older = |node: &Candidate| cluster.node(node.view.node).is_some_and(|node| self.is_older(node, needed));
-            list.remove(Filter::OlderRelease { needed }, is_older);
-        }
-    }
-
     fn filter_capabilities(&self, Subject { cluster, request, .. }: &Subject, list: &mut Shortlist) {
         let fit = self.fit(cluster, request);
         list.context_max = fit.context_max;
@@ -163,7 +153,7 @@ impl Gateway {
 
     /// A sequence that moves has its KV read at `holder`, and goes on at another node.
     fn filter_migration(&self, subject: &Subject, holder: NodeId, list: &mut Shortlist) {
-        let Subject { cluster, request, .. } = subject;
+        let request = subject.request;
         let has_split = list.split.is_some();
         list.disable_with(Filter::PrefillRole, |nodes| {
             for node in nodes {
@@ -175,11 +165,6 @@ impl Gateway {
         });
         if !has_split {
             list.policy = Policy::Split;
-        }
-        // A draining node of an older release does not prevent a split, but still sends KV only to a decode certificate.
-        if cluster.node(holder).is_some_and(|node| self.is_older(node, Version::V4)) {
-            let may_receive = |id: NodeId| id == holder || cluster.node(id).is_some_and(|node| node.role == Role::Decode);
-            list.disable(Filter::OlderSource, |node| !may_receive(node.view.node));
         }
         match request.moving.target {
             Some(target) => list.disable(Filter::MigrationTarget, |node| ![holder, target].contains(&node.view.node)),

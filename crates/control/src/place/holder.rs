@@ -8,17 +8,17 @@ mod tests;
 
 use std::time::{Duration, Instant};
 
-use millrace_core::cluster::{Cluster, Node};
-use millrace_core::ids::{BlockHash, NodeId};
-use millrace_core::message::{Load, Role};
-use millrace_core::route::{Candidate, CostModel, Speed};
+use crate::route::{Candidate, CostModel, Speed};
+use millrace_cluster::cluster::{Cluster, Node};
+use millrace_types::ids::{BlockHash, NodeId};
+use millrace_types::message::{Load, Role};
 
 use super::Route;
 use super::filters::Subject;
 use crate::gateway::Gateway;
 use crate::outage::RETURN_WAIT;
 use crate::request::RequestState;
-use millrace_core::planted::{TierBug, planted_tier};
+use millrace_types::planted::{Bug, planted};
 
 /// A history that takes less time to compute is computed at once. No holder returns sooner.
 const RECOMPUTE_MIN: Duration = Duration::from_secs(1);
@@ -68,8 +68,7 @@ impl Gateway {
         let is_only_copy = tiers.any(|tiers| tiers.load.disk.is_some() && tiers.load.shared.is_none());
         let missing = route.decision.prefill_cached_blocks.min(prefix.blocks)..prefix.blocks;
         let is_long = self.compute_time(&route.decision.prefill_speed, missing) >= RECOMPUTE_MIN;
-        let may_wait =
-            request.may_await_holder() && request.holder_wait(now) < RETURN_WAIT && !planted_tier(TierBug::RestartNotAwaited);
+        let may_wait = request.may_await_holder() && request.holder_wait(now) < RETURN_WAIT && !planted(Bug::RestartNotAwaited);
         (is_only_copy && is_long && may_wait).then_some(AbsentHolder { node: prefix.node, patience: RETURN_WAIT })
     }
 

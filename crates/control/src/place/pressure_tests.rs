@@ -1,8 +1,8 @@
 //! Whole requests at a gateway that is full, that stalls, or whose nodes are late.
 
-use millrace_core::cluster::{Command, Entry, PolicyCommand};
-use millrace_core::ids::RequestId;
-use millrace_core::message::{Role, SessionReport, SessionTurn};
+use millrace_cluster::cluster::{Command, Entry, PolicyCommand};
+use millrace_types::ids::RequestId;
+use millrace_types::message::{Role, SessionReport, SessionTurn};
 
 use super::world::{Member, World, apply, join, load};
 use super::*;
@@ -82,7 +82,7 @@ fn a_request_outlasts_many_lost_connections_to_a_node_that_lives() {
         world.wake(SECOND, &mut requests);
 
         world.now += 3 * SECOND;
-        world.fast.link = world.gateway.nodes.connect(world.now, "fast", 1, Version::MAX, std::sync::Arc::new(|_| true));
+        world.fast.link = world.gateway.nodes.connect(world.now, "fast", 1, std::sync::Arc::new(|_| true));
         world.heartbeat(world.fast, load(10_000, 1000));
         world.wake(TICK_INTERVAL, &mut requests);
         assert_eq!(requests[0].state().running().map(|running| running.id.attempt), Some(attempt));

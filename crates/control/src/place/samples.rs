@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use millrace_core::ids::{BlockHash, NodeId};
-use millrace_core::message::{CacheUse, SessionReport};
-use millrace_core::route::deadline::Goal;
-use millrace_core::route::{Ask, Candidate, NodeView};
+use crate::route::deadline::Goal;
+use crate::route::{Ask, Candidate, NodeView};
+use millrace_types::ids::{BlockHash, NodeId};
+use millrace_types::message::{CacheUse, SessionReport};
 
 use super::filters::{Shortlist, Subject};
 use crate::gateway::Gateway;

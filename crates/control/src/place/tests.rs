@@ -2,8 +2,8 @@
 
 use std::sync::Barrier;
 
-use millrace_core::ids::RequestId;
-use millrace_core::message::{Role, RoleReport, Work};
+use millrace_types::ids::RequestId;
+use millrace_types::message::{Role, RoleReport, Work};
 
 use super::world::{Member, World, adapter, load};
 use super::*;
@@ -22,8 +22,7 @@ impl World {
 
     /// A heartbeat and a work report from a node that has no step model and has computed no prompt yet.
     fn report(&self, node: Member, sequences: u32) {
-        let mut work = Work::default();
-        work.sequences = sequences;
+        let work = Work { sequences, ..Work::default() };
         self.heartbeat(node, load(if node.name == "fast" { 10_000 } else { 1_000_000 }, 1000));
         self.gateway.nodes.reported_work(self.now, node.name, node.link, work);
     }

@@ -3,12 +3,11 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use millrace_core::cluster::{Answer, Command, Entry, NodeState};
-use millrace_core::identity::TenantKey;
-use millrace_core::ids::{Epoch, NodeId, ReplicaId};
-use millrace_core::layout::{KvDtype, KvLayout, KvParts};
-use millrace_core::message::{Adapter, AdapterDigest, Capabilities, Join, Load, ModelIdentity, NodeDetails, Role};
-use millrace_core::version::Version;
+use millrace_cluster::cluster::{Answer, Command, Entry, NodeState};
+use millrace_types::identity::TenantKey;
+use millrace_types::ids::{Epoch, NodeId, ReplicaId};
+use millrace_types::layout::{KvDtype, KvLayout, KvParts};
+use millrace_types::message::{Adapter, AdapterDigest, Capabilities, Join, Load, ModelIdentity, NodeDetails, Role};
 
 use crate::decisions::Decisions;
 use crate::gateway::Gateway;
@@ -49,7 +48,7 @@ pub(super) fn join(gateway: &Gateway, now: Instant, name: &'static str, role: Ro
     let model = gateway.model.clone();
     let join = Join { name: name.into(), role, address: "127.0.0.1:9".into(), instance: 1, pid: 1, model, slots: 1000 };
     let Answer::Joined { node, epoch } = apply(gateway, Command::Join(join)) else { panic!("{name} is refused") };
-    let link = gateway.nodes.connect(now, name, 1, Version::MAX, Arc::new(|_| true));
+    let link = gateway.nodes.connect(now, name, 1, Arc::new(|_| true));
     gateway.nodes.joined(name, link, (node, epoch));
     Member { name, who: (node, epoch), link }
 }
@@ -88,10 +87,7 @@ impl World {
     /// The node reports that it can serve everything, but for `change`.
     pub(super) fn describe(&self, node: Member, change: impl FnOnce(&mut NodeDetails, &mut Capabilities)) {
         let mut details = NodeDetails::default();
-        let mut capabilities = Capabilities::default();
-        capabilities.images = true;
-        capabilities.max_lora_rank = 16;
-        capabilities.context_tokens = 4096;
+        let mut capabilities = Capabilities { images: true, max_lora_rank: 16, context_tokens: 4096, ..Capabilities::default() };
         change(&mut details, &mut capabilities);
         details.capabilities = Some(capabilities);
         self.gateway.nodes.reported_details(node.name, node.link, details);

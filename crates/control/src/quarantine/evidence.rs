@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use millrace_core::ids::{BlockHash, Epoch, NodeId};
-use millrace_core::message::Peer;
+use millrace_types::ids::{BlockHash, Epoch, NodeId};
+use millrace_types::message::Peer;
 use serde::{Deserialize, Serialize};
 
 use super::{ENTRIES_MAX, PASSED_TIME, QUARANTINE_TIME, Quarantined, Suspect, Table, VERDICT_TIMEOUT};
@@ -108,8 +108,8 @@ impl Table {
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::ids::RequestId;
-    use millrace_core::sampling::Sampling;
+    use millrace_types::ids::RequestId;
+    use millrace_types::sampling::Sampling;
 
     use super::*;
     use crate::quarantine::Quarantine;

@@ -2,12 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use millrace_core::cluster::Cluster;
-use millrace_core::message::{Load, StepTimes};
-use millrace_core::route::split::Split;
+use crate::route::split::Split;
+use millrace_cluster::cluster::{Cluster, Setting};
+use millrace_types::message::{Load, StepTimes};
 
 use crate::gateway::Gateway;
-use crate::settings::{SESSION_ADMISSION, SESSION_WAIT_MAX};
 
 /// The usable nodes of one model, by their last heartbeats.
 #[derive(Clone, Copy, Debug, Default)]
@@ -47,7 +46,7 @@ impl Capacity {
     }
 
     /// Fills in from the `last` capacity what the nodes do not tell now, since an unknown limit would be none.
-    pub fn or_last(mut self, last: &Self) -> Self {
+    pub(crate) fn or_last(mut self, last: &Self) -> Self {
         if self.nodes > 0 && self.cache_blocks.is_none() {
             self.cache_blocks = last.cache_blocks;
             self.memory_blocks = last.memory_blocks;
@@ -60,12 +59,12 @@ impl Capacity {
     }
 
     /// 0 while no node has measured it.
-    pub fn ns_per_token(&self) -> u64 {
+    pub(crate) fn ns_per_token(&self) -> u64 {
         self.measured.1 / self.measured.0.max(1)
     }
 
     /// How long a node takes to compute the KV that its pool holds.
-    pub fn refill(&self) -> Duration {
+    pub(crate) fn refill(&self) -> Duration {
         Duration::from_nanos(self.largest_pool_tokens.saturating_mul(self.ns_per_token()))
     }
 }
@@ -108,8 +107,8 @@ impl Gateway {
         }
         capacity.read_blocks_per_s =
             total_rate(&read_rates).map(|bytes_per_s| bytes_per_s / self.model.layout.block_bytes() as f64);
-        if SESSION_ADMISSION.is_on(cluster) {
-            capacity.session_wait_max = Duration::from_millis(SESSION_WAIT_MAX.get(cluster));
+        if cluster.config().is_on(Setting::SessionAdmission) {
+            capacity.session_wait_max = Duration::from_millis(cluster.config().get(Setting::SessionWaitMax));
         }
 
         let timed = Vec::from_iter(usable.iter().filter_map(|node| Some(self.nodes.work(node)?.times)));

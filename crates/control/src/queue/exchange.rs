@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use millrace_core::cluster::Cluster;
-use millrace_core::ids::{AttemptId, NodeId};
-use millrace_core::message::{CacheUse, Frame, QueueReport, Work, WorkDetails};
+use millrace_cluster::cluster::Cluster;
+use millrace_types::ids::{AttemptId, NodeId};
+use millrace_types::message::{CacheUse, Frame, QueueReport, Work, WorkDetails};
 
 use super::fair::{Reports, Tenant};
 use crate::gateway::Gateway;
@@ -19,18 +19,20 @@ impl Gateway {
         let usable = || self.pool(cluster).filter(|node| self.nodes.is_usable(now, node));
 
         for turns in turns.chunks(CacheUse::TURNS_MAX) {
-            if let Some(node) = usable().find(|node| self.nodes.cache(node).is_some_and(|cache| cache.relays_turns)) {
+            if let Some(node) = usable().find(|node| self.nodes.cache(node).is_some()) {
                 self.nodes.send_frame(&node.name, node.epoch, Frame::QueuedTurns(turns.to_vec()));
             }
         }
 
         let admitted = turns.iter().filter(|turn| !turn.is_held && !turn.rank.is_outside && turn.report.idle_us.is_none());
         let waiting_sessions = Vec::from_iter(admitted.map(|turn| (turn.report.owner, turn.report.turn.session)));
-        for node in usable().filter(|node| self.nodes.takes_queue_reports(node)) {
-            let mut report = QueueReport::default();
-            report.reservations = reservations.remove(&node.node);
-            report.tenants = std::mem::take(&mut tenants);
-            report.waiting_sessions.clone_from(&waiting_sessions);
+        for node in usable() {
+            let report = QueueReport {
+                reservations: reservations.remove(&node.node),
+                tenants: std::mem::take(&mut tenants),
+                waiting_sessions: waiting_sessions.clone(),
+                weights: None,
+            };
             if report != QueueReport::default() {
                 self.nodes.send_frame(&node.name, node.epoch, Frame::QueueReport(report));
             }

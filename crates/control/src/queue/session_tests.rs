@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
-use millrace_core::ids::{AttemptId, BlockHash, NodeId, RequestId};
-use millrace_core::message::{CacheUse, PrefillStats, QueuedTurn, SessionReport, TokenOut};
+use millrace_types::ids::{AttemptId, BlockHash, NodeId, RequestId};
+use millrace_types::message::{CacheUse, PrefillStats, QueuedTurn, SessionReport, TokenOut};
 
 use super::Capacity;
 use super::fair::{Arrival, FairQueue, Limit, Reports};

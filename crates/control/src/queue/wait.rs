@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use millrace_core::route::room::{Lack, Obstacle};
+use crate::route::room::{Lack, Obstacle};
 
 /// Why a request has not been sent to a node yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum WaitReason {
     /// The caches are full with the histories of older sessions.
     SessionAdmission,

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use millrace_core::ids::{BlockHash, NodeId, RequestId};
+use millrace_types::ids::{BlockHash, NodeId, RequestId};
 
 use super::{Entry, Stage};
 

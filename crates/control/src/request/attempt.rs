@@ -2,8 +2,8 @@
 
 use std::time::Instant;
 
-use millrace_core::ids::{AttemptId, NodeId};
-use millrace_core::message::{FailKind, Peer};
+use millrace_types::ids::{AttemptId, NodeId};
+use millrace_types::message::{FailKind, Peer};
 
 /// An attempt that runs.
 #[derive(Clone, Debug, PartialEq)]
@@ -33,7 +33,7 @@ impl Running {
     }
 
     /// Whether the prefill node has done its part, so that the sequence is where it decodes.
-    pub fn handed_over(&self) -> bool {
+    pub(crate) fn handed_over(&self) -> bool {
         self.handed_over
     }
 
@@ -61,10 +61,10 @@ impl Running {
     pub(super) fn suspect(&self, from: NodeId, kind: FailKind) -> Option<NodeId> {
         let other = if from == self.prefill.node { self.decode.as_ref() } else { Some(&self.prefill) };
         match kind {
-            FailKind::PeerLost => Some(other.map_or(from, |peer| peer.node)),
+            FailKind::PeerLost | FailKind::FetchFailed => Some(other.map_or(from, |peer| peer.node)),
             FailKind::Integrity => Some(self.prefill.node),
-            FailKind::Engine | FailKind::Stopping => Some(from),
-            FailKind::NoRoom | FailKind::TooLarge | FailKind::Deadline | FailKind::BadTicket => None,
+            FailKind::Engine | FailKind::EngineDied | FailKind::Stopping => Some(from),
+            FailKind::NoRoom | FailKind::TooLarge | FailKind::ImageMemory | FailKind::Deadline | FailKind::BadTicket => None,
         }
     }
 }

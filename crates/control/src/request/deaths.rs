@@ -5,9 +5,9 @@
 
 use std::time::{Duration, Instant};
 
-use millrace_core::batch::TRIAL_TOKENS;
-use millrace_core::ids::{AttemptId, BlockHash, NodeId};
-use millrace_core::message::{Peer, Suspicion, Trial};
+use millrace_types::ids::{AttemptId, BlockHash, NodeId};
+use millrace_types::limits::TRIAL_TOKENS;
+use millrace_types::message::{Peer, Suspicion, Trial};
 
 use super::{Action, RequestState};
 use crate::types::{ATTEMPTS_MAX, FailureKind};
@@ -67,13 +67,13 @@ impl Deaths {
 
     /// Whether its next trial must do without a KV transfer. A transfer that fails ends the attempt while the trial's step still runs,
     /// and a death in that step then counts against nobody. One lost node is no reason for this: the request is most likely harmless.
-    pub fn needs_one_node(&self) -> bool {
+    pub(crate) fn needs_one_node(&self) -> bool {
         self.suspicion() == Suspicion::Strong && (self.list.len() > 1 || self.was_interrupted)
     }
 
     /// The ranks of a group try their suspects at the same time, so only a trial that [needs one node](Self::needs_one_node) convicts
     /// there. All of those are on its first rank.
-    pub fn is_guilty(&self) -> bool {
+    pub(crate) fn is_guilty(&self) -> bool {
         let was_alone = self.list.last().is_some_and(|death| !death.is_in_group);
         self.list.len() >= DEATHS_MAX || self.strong() >= STRONG_DEATHS_MAX && was_alone
     }

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use millrace_core::ids::NodeId;
-use millrace_core::message::PrefillStats;
+use millrace_types::ids::NodeId;
+use millrace_types::message::PrefillStats;
 
 use super::RequestState;
 use crate::history::{Cause, Explanation, Reason};
@@ -52,13 +52,11 @@ impl Holders {
 
 impl RequestState {
     /// Whether it waits for an absent node that has its history.
-    #[doc(hidden)]
     pub const fn awaits_holder(&self) -> bool {
         self.holders.awaited.is_some()
     }
 
     /// Explains the prompt tokens that the running attempt has computed again after the first token; `None` if they are less than a block.
-    #[doc(hidden)]
     pub fn explain_recomputed(&self, stats: &PrefillStats, block_tokens: u32) -> Option<Explanation> {
         let cached_tokens = (self.usage.prompt_tokens.saturating_sub(1) / block_tokens.max(1)) * block_tokens;
         let is_retry = self.running.as_ref().is_some_and(|running| running.first > 0);

@@ -5,8 +5,8 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use millrace_core::ids::{AttemptId, NodeId};
-use millrace_core::message::{Migration, Peer, Source};
+use millrace_types::ids::{AttemptId, NodeId};
+use millrace_types::message::{Migration, Peer, Source};
 
 use super::{Action, RequestState};
 
@@ -54,11 +54,11 @@ impl Moving {
     }
 
     /// Whether the sequence may stop without a target. It would otherwise go to one that is full, or may be dead.
-    pub fn may_stop_first(&self, now: Instant) -> bool {
+    pub(crate) fn may_stop_first(&self, now: Instant) -> bool {
         !self.was_declined && self.last_failure.is_none_or(|failure| now >= failure + TARGET_DOUBT)
     }
 
-    pub const fn may_copy(&self) -> bool {
+    pub(crate) const fn may_copy(&self) -> bool {
         self.failures < FAILURES_MAX
     }
 }

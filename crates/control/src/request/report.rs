@@ -6,8 +6,8 @@
 
 use std::time::{Duration, Instant};
 
-use millrace_core::ids::NodeId;
-use millrace_core::message::HandoverStats;
+use millrace_types::ids::NodeId;
+use millrace_types::message::HandoverStats;
 
 use super::{RequestState, Running};
 

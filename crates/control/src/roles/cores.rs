@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use millrace_core::cluster::Cluster;
-use millrace_core::ids::NodeId;
-use millrace_core::message::Role;
-use millrace_core::route::{Ask, Candidate};
+use crate::route::{Ask, Candidate};
+use millrace_cluster::cluster::Cluster;
+use millrace_types::ids::NodeId;
+use millrace_types::message::Role;
 
 use crate::gateway::Gateway;
 

@@ -1,6 +1,6 @@
 //! How many nodes each phase of a model needs, for the autoscaler. Pure arithmetic on their reports.
 
-use millrace_core::message::{Load, Role, RoleReport};
+use millrace_types::message::{Load, Role, RoleReport};
 
 /// The utilisation that recommended pool sizes aim at.
 const TARGET: f64 = 0.7;
@@ -11,7 +11,6 @@ const STEP_FLOORS: f64 = 4.0;
 
 /// A usable node.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct Member {
     /// The role of its certificate.
     pub preferred: Role,
@@ -21,7 +20,6 @@ pub struct Member {
 
 /// Fully used nodes that each phase needs.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Demand {
     pub prefill: f64,
     /// By compute within the SLO, KV blocks or sequences, whichever needs most.

@@ -1,6 +1,6 @@
 //! What a model's caches hold for sessions, and how many nodes the sessions need, for the autoscaler.
 
-use millrace_core::message::{CacheUse, Role};
+use millrace_types::message::{CacheUse, Role};
 
 use crate::queue::QueueStats;
 
@@ -106,8 +106,7 @@ mod tests {
     impl Fleet {
         fn caches(&self) -> Caches {
             let mut caches = Caches::default();
-            let mut cache = CacheUse::default();
-            cache.shared_capacity_blocks = self.shared_blocks;
+            let mut cache = CacheUse { shared_capacity_blocks: self.shared_blocks, ..CacheUse::default() };
             cache.load.capacity_blocks = self.prefill_node_blocks;
             for _ in 0..self.nodes.prefill {
                 caches.add(Role::Prefill, !self.is_pinned, &cache);

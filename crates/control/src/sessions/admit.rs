@@ -3,8 +3,8 @@
 //! A tenant's histories stand in line: first those that are in the caches, then the others, each from the oldest session on. A turn runs
 //! if its history fits beside those before it. Otherwise it waits, unless the nodes have compute to spare.
 
-use millrace_core::identity::Owner;
-use millrace_core::planted::{QueueBug, planted_queue};
+use millrace_types::identity::Owner;
+use millrace_types::planted::{Bug, planted};
 
 use super::table::{Place, Table, Usage};
 use super::{Sessions, Turn};
@@ -50,13 +50,13 @@ struct Limits {
 
 impl Sessions {
     /// O(tenants + the pages of the tenant's line) while the caches are full, else O(1).
-    pub fn cutoff(&self, owner: Owner) -> Cutoff {
+    pub(crate) fn cutoff(&self, owner: Owner) -> Cutoff {
         let (Some(table), Some(room_blocks)) = (self.tenants.get(&owner), self.room_blocks.filter(|_| self.is_full(owner))) else {
             return Cutoff::default();
         };
         let inside = self.limits(table, room_blocks);
         let outside = self.limits(table, entry_blocks(room_blocks));
-        let growth_max = if planted_queue(QueueBug::ReserveUnbounded) { f64::MAX } else { GROWTH_SHARE_MAX * room_blocks as f64 };
+        let growth_max = if planted(Bug::ReserveUnbounded) { f64::MAX } else { GROWTH_SHARE_MAX * room_blocks as f64 };
 
         let memory = table.line().first_misfit(|(rank, _), demand| {
             let (turns, limits) = if rank.is_outside { (ENTRY_GROWTH_TURNS, &outside) } else { (GROWTH_TURNS, &inside) };
@@ -68,7 +68,7 @@ impl Sessions {
     }
 
     /// Whether storage holds every history and has no backlog of reads, so that a turn which does not fit costs only its read.
-    pub fn storage_keeps_up(&self) -> bool {
+    pub(crate) fn storage_keeps_up(&self) -> bool {
         let capacity = &self.capacity;
         let Some((cache_blocks, blocks_per_s)) = capacity.cache_blocks.zip(capacity.read_blocks_per_s) else { return false };
         let holds_all = self.room_blocks < Some(cache_blocks) && self.usage.wanted_blocks <= entry_blocks(cache_blocks);
@@ -77,15 +77,15 @@ impl Sessions {
 
     /// Whether admission is on, and the caches may soon lack room for some history of a tenant.
     fn is_full(&self, owner: Owner) -> bool {
-        let is_on = !self.capacity.session_wait_max.is_zero() && !planted_queue(QueueBug::SessionsThrash);
+        let is_on = !self.capacity.session_wait_max.is_zero() && !planted(Bug::SessionsThrash);
         let growth_blocks = self.tenants.get(&owner).map_or(0.0, |table| table.growth.value * table.line().len() as f64);
         let blocks = self.usage.wanted_blocks + (ENTRY_GROWTH_TURNS * growth_blocks) as u64;
         is_on && self.limit_blocks().is_some_and(|limit_blocks| blocks > limit_blocks)
     }
 
     /// The turns that may begin whether or not they fit, until there is one for half of the nodes.
-    pub fn spare_turns(&self) -> usize {
-        let nodes = if self.capacity.is_stale || planted_queue(QueueBug::HeldBesideIdleNodes) { 0 } else { self.capacity.nodes };
+    pub(crate) fn spare_turns(&self) -> usize {
+        let nodes = if self.capacity.is_stale || planted(Bug::HeldBesideIdleNodes) { 0 } else { self.capacity.nodes };
         nodes.div_ceil(2).saturating_sub(self.usage.running as usize)
     }
 
@@ -127,8 +127,7 @@ impl Sessions {
         others.sort_by_key(|other| wanted_blocks(&other.usage) / weight(other));
         let mut weights: u64 = self.tenants.values().map(weight).sum();
         for other in others {
-            let most =
-                if planted_queue(QueueBug::SessionsUnshared) { blocks } else { blocks.saturating_mul(weight(other)) / weights };
+            let most = if planted(Bug::SessionsUnshared) { blocks } else { blocks.saturating_mul(weight(other)) / weights };
             blocks -= wanted_blocks(&other.usage).min(most);
             weights -= weight(other);
         }

@@ -6,9 +6,9 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use millrace_core::ids::{NodeId, RequestId};
-use millrace_core::message::{CacheUse, SessionRank, SessionTurn};
-use millrace_core::planted::{OperationBug, planted_operation};
+use millrace_types::ids::{NodeId, RequestId};
+use millrace_types::message::{CacheUse, SessionRank, SessionTurn};
+use millrace_types::planted::{Bug, planted};
 
 use super::Prompt;
 
@@ -39,7 +39,7 @@ pub(super) enum Stage {
 pub(super) enum Source {
     /// A node relays it from a gateway's queue. Its turn's number stands for its id.
     Relay,
-    /// A node that has it. One of release 0.7 or older gives no id either.
+    /// A node that has it. A history that a drain has passed on has no id either.
     Node(NodeId, Option<RequestId>),
     Local(RequestId),
 }
@@ -89,7 +89,7 @@ impl Report {
     /// Whether this takes the place of an earlier report.
     fn replaces(&self, earlier: &Lease) -> bool {
         match (self.source, earlier.source) {
-            // An older node reports only the last request of each history.
+            // A report without an id is about the whole history on that node.
             (Source::Node(node, None), Source::Node(other, _)) if node == other => true,
             (Source::Relay, Source::Node(..)) => false,
             (source, other) => match source.request().zip(other.request()) {
@@ -156,27 +156,27 @@ impl History {
         }
     }
 
-    pub fn has_held_request(&self) -> bool {
+    pub(crate) fn has_held_request(&self) -> bool {
         !self.held.is_empty() || self.has_lease(Stage::Held)
     }
 
     /// Whether it is a session that has an open request, or is expected back.
-    pub fn is_active(&self) -> bool {
+    pub(crate) fn is_active(&self) -> bool {
         self.last.record.is_continued && (self.stage() != Stage::Idle || self.expected_until.is_some())
     }
 
-    pub fn local_requests(&self) -> usize {
+    pub(crate) fn local_requests(&self) -> usize {
         self.held.len() + self.running.len()
     }
 
     /// Whether a prompt adds to the last one. Another question about the same document replaces its end instead.
-    pub fn is_extended_by(&self, prompt: &Prompt, common_blocks: u32) -> bool {
+    pub(crate) fn is_extended_by(&self, prompt: &Prompt, common_blocks: u32) -> bool {
         let blocks = prompt_blocks(&self.last.record);
         prompt.hashes.len() as u64 > blocks && u64::from(common_blocks) + 1 >= blocks
     }
 
     /// Whether a report was overtaken on its way.
-    pub fn has_outlived(&self, report: &Report) -> bool {
+    pub(crate) fn has_outlived(&self, report: &Report) -> bool {
         match report.source {
             Source::Local(_) => false,
             Source::Node(_, Some(request)) => self.ended_here.is_some_and(|(ended, _)| ended == request),
@@ -227,7 +227,7 @@ impl History {
     }
 
     /// Acts on its deadline. Returns whether the history is still remembered.
-    pub fn pass_deadline(&mut self) -> bool {
+    pub(crate) fn pass_deadline(&mut self) -> bool {
         if self.leases.is_empty() {
             return self.expected_until.take().is_some();
         }
@@ -237,7 +237,7 @@ impl History {
     }
 
     fn take_local(&mut self, request: RequestId, stage: Stage, turn: u32) {
-        if stage == Stage::Idle && turn < self.last.record.turn && planted_operation(OperationBug::OvertakenRequestKept) {
+        if stage == Stage::Idle && turn < self.last.record.turn && planted(Bug::OvertakenRequestKept) {
             return;
         }
         self.held.remove(&request);

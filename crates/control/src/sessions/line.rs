@@ -80,7 +80,7 @@ impl Line {
 
     /// The first history that does not fit together with those before it. The first one with any blocks always fits.
     /// `fits` may depend on a place's priority and `is_outside`, and must hold for any demand below one for which it holds.
-    pub fn first_misfit(&self, fits: impl Fn(Place, Demand) -> bool) -> Option<Place> {
+    pub(crate) fn first_misfit(&self, fits: impl Fn(Place, Demand) -> bool) -> Option<Place> {
         let class = |(rank, _): Place| (rank.priority, rank.is_outside);
         let mut before = Demand::default();
         for page in &self.pages {
@@ -111,8 +111,8 @@ mod tests {
     use std::cell::Cell;
     use std::collections::BTreeMap;
 
-    use millrace_core::message::SessionRank;
-    use millrace_core::sampling::mix;
+    use millrace_types::message::SessionRank;
+    use millrace_types::sampling::mix;
 
     use super::*;
 

@@ -19,7 +19,7 @@ impl Mean {
     }
 
     /// The standard deviation.
-    pub fn deviation(&self) -> f64 {
+    pub(crate) fn deviation(&self) -> f64 {
         (self.square - self.value * self.value).max(0.0).sqrt()
     }
 }

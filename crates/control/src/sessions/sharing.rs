@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use millrace_core::ids::BlockHash;
+use millrace_types::ids::BlockHash;
 
 /// The list is not pruned while it has fewer entries.
 const PRUNED_MIN: usize = 1024;

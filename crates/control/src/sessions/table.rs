@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use millrace_core::ids::BlockHash;
-use millrace_core::message::{SessionRank, SessionTurn, TOKENS_MAX};
+use millrace_types::ids::BlockHash;
+use millrace_types::message::{SessionRank, SessionTurn, TOKENS_MAX};
 
 use super::Prompt;
 use super::history::{History, PAUSE_MAX, Report, Source, Stage, prompt_blocks};
@@ -65,12 +65,12 @@ impl Usage {
         self.combine(other, u64::strict_add);
     }
 
-    pub fn subtract(&mut self, other: &Self) {
+    pub(crate) fn subtract(&mut self, other: &Self) {
         self.combine(other, u64::strict_sub);
     }
 
     /// The mean size of the history that a block of the working set belongs to.
-    pub fn typical_blocks(&self) -> u64 {
+    pub(crate) fn typical_blocks(&self) -> u64 {
         self.squared_blocks / self.blocks.max(1)
     }
 
@@ -123,7 +123,7 @@ impl Table {
     }
 
     /// The long history that had the last turn under a session id.
-    pub fn latest_of(&self, client_id: u64) -> Option<&History> {
+    pub(crate) fn latest_of(&self, client_id: u64) -> Option<&History> {
         self.histories.get(self.by_id.get(&client_id)?)
     }
 
@@ -155,7 +155,7 @@ impl Table {
         (keep_s.ceil() as u32).clamp(least_s, PAUSE_MAX.as_secs() as u32)
     }
 
-    pub fn idle_histories(&self) -> usize {
+    pub(crate) fn idle_histories(&self) -> usize {
         self.idle.len()
     }
 
@@ -198,7 +198,7 @@ impl Table {
         }
     }
 
-    pub fn forget_longest_idle(&mut self) {
+    pub(crate) fn forget_longest_idle(&mut self) {
         if let Some(&(_, number)) = self.idle.first() {
             self.remove(number);
         }

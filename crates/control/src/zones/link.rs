@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use millrace_core::message::PathSample;
-use millrace_core::route::CostModel;
-use millrace_core::route::zones::ZoneLink;
+use crate::route::CostModel;
+use crate::route::zones::ZoneLink;
+use millrace_types::message::PathSample;
 
 /// Bytes that say something about a rate.
 const MEASURED_BYTES_MIN: f64 = 256e3;
@@ -125,10 +125,12 @@ impl Link {
 
     /// `guess_us` stands for a round trip that was never measured.
     pub(super) fn predict(&self, now: Instant, guess_us: u64, cap: Option<u64>) -> ZoneLink {
-        let mut link = ZoneLink::default();
-        (link.bytes_per_s, link.rtt_us) = (self.bytes_per_s(now), self.rtt_us.unwrap_or(guess_us));
-        (link.queued_bytes, link.is_closed) = (self.queued_bytes(now), self.state(now, cap) != State::Open);
-        link
+        ZoneLink {
+            bytes_per_s: self.bytes_per_s(now),
+            rtt_us: self.rtt_us.unwrap_or(guess_us),
+            queued_bytes: self.queued_bytes(now),
+            is_closed: self.state(now, cap) != State::Open,
+        }
     }
 
     fn bytes_per_s(&self, now: Instant) -> u64 {
@@ -156,9 +158,7 @@ mod tests {
     const MB: u64 = 1_000_000;
 
     fn sample(bytes: u64, busy_ms: u64) -> PathSample {
-        let mut sample = PathSample::default();
-        (sample.bytes, sample.busy_us, sample.rtt_us) = (bytes, busy_ms.saturating_mul(1000), 30_000);
-        sample
+        PathSample { bytes, busy_us: busy_ms.saturating_mul(1000), rtt_us: 30_000, ..PathSample::default() }
     }
 
     fn ms(start: Instant, ms: u64) -> Instant {

@@ -7,20 +7,21 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use clap::Args;
+use millrace_admin::Request;
+use millrace_admin::trace::{BlockRun, TracePoll, TraceRow, TraceRows};
 use millrace_api::response_store::parse_time;
 use millrace_net::shutdown::Shutdown;
-use millrace_net::telemetry::tell;
-use serde_json::{Value, json};
+use millrace_telemetry::tell;
+use serde::Serialize;
+use serde_json::json;
 
 use crate::context::Which;
 use crate::exit::Exit;
 use crate::output::{Line, Shape, seconds};
 use crate::prompt::OfModel;
-use crate::table::{Page, list, text};
+use crate::table::Page;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The fields of a gateway's row that go into the file unchanged. A gateway of 0.4.0 sends only the first three.
-const COPIED_FIELDS: [&str; 6] = ["input_length", "output_length", "hash_ids", "cached_tokens", "fine_blocks", "duration_ms"];
 
 #[derive(Args, Debug)]
 pub struct Record {
@@ -48,6 +49,24 @@ struct Written {
     missing: BTreeSet<String>,
     /// By the gateways' key.
     sessions: HashMap<u64, Session>,
+}
+
+/// A line of the file.
+#[derive(Serialize)]
+struct FileRow {
+    /// Since the recording began.
+    timestamp: u64,
+    input_length: u32,
+    output_length: u32,
+    hash_ids: Vec<u64>,
+    cached_tokens: u32,
+    fine_blocks: Vec<BlockRun>,
+    duration_ms: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    session: Option<usize>,
+    /// The pause since the session's last response.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    delay_ms: Option<u64>,
 }
 
 struct Session {
@@ -80,8 +99,13 @@ async fn record(args: &Record, line: &mut Line) -> Result<Written> {
     }
     let shutdown = Shutdown::new();
     crate::init::shut_down_at_signals(&shutdown)?;
-    let mut query = args.model.select(json!({"q": "trace", "recorder": rand::random::<u32>(), "tenant": args.tenant}));
-    let start_ms = line.ask(&query).await?["now_ms"].as_u64().unwrap_or(0);
+    let poll = TracePoll {
+        recorder: rand::random::<u32>().into(),
+        model: args.model.model.clone(),
+        tenant: args.tenant.clone(),
+        ..TracePoll::default()
+    };
+    let start_ms = line.ask::<TraceRows>(&Request::Trace(poll.clone())).await?.now_ms;
     let end = args.duration.map(|duration| Instant::now() + duration);
     let file = crate::private::options().write(true).create_new(true).open(&args.file).with_context(path)?;
     let (mut file, mut written) = (BufWriter::new(file), Written::default());
@@ -89,9 +113,9 @@ async fn record(args: &Record, line: &mut Line) -> Result<Written> {
     loop {
         let is_last =
             tokio::time::timeout(POLL_INTERVAL, shutdown.wait()).await.is_ok() || end.is_some_and(|end| Instant::now() >= end);
-        query["last"] = json!(is_last);
-        let answer = line.ask(&query).await.with_context(|| format!("{} ends after {} requests", path(), written.requests))?;
-        written.add(&answer, start_ms, &mut file).with_context(path)?;
+        let request = Request::Trace(TracePoll { last: is_last, ..poll.clone() });
+        let answer = line.ask(&request).await.with_context(|| format!("{} ends after {} requests", path(), written.requests))?;
+        written.add(answer, start_ms, &mut file).with_context(path)?;
         if is_last {
             return Ok(written);
         }
@@ -99,40 +123,45 @@ async fn record(args: &Record, line: &mut Line) -> Result<Written> {
 }
 
 impl Written {
-    fn add(&mut self, answer: &Value, start_ms: u64, file: &mut impl Write) -> std::io::Result<()> {
-        let mut rows = Vec::from_iter(list(&answer["rows"]));
-        rows.sort_by_key(|row| row["timestamp"].as_u64());
-        for row in rows {
-            let timestamp = row["timestamp"].as_u64().unwrap_or(0).saturating_sub(start_ms);
-            let mut line = json!({"timestamp": timestamp});
-            for name in COPIED_FIELDS {
-                if let Some(value) = row.get(name) {
-                    line[name] = value.clone();
-                }
-            }
-            self.add_turn(row, &mut line);
-            writeln!(file, "{line}")?;
+    fn add(&mut self, mut answer: TraceRows, start_ms: u64, file: &mut impl Write) -> std::io::Result<()> {
+        answer.rows.sort_by_key(|row| row.timestamp);
+        for row in answer.rows {
+            let (session, delay_ms) = self.add_turn(&row).unzip();
+            let TraceRow { input_length, output_length, hash_ids, cached_tokens, fine_blocks, duration_ms, .. } = row;
+            let timestamp = row.timestamp.saturating_sub(start_ms);
+            let line = FileRow {
+                timestamp,
+                input_length,
+                output_length,
+                hash_ids,
+                cached_tokens,
+                fine_blocks,
+                duration_ms,
+                session,
+                delay_ms,
+            };
+            writeln!(file, "{}", serde_json::to_string(&line)?)?;
             self.requests += 1;
         }
-        self.dropped += answer["dropped"].as_u64().unwrap_or(0);
-        self.missing.extend(list(&answer["missing"]).iter().map(text));
+        self.dropped += answer.dropped;
+        self.missing.extend(answer.missing);
         file.flush()
     }
 
-    /// Gives the line of a request with a session id its session's number, and the pause before it.
-    fn add_turn(&mut self, row: &Value, line: &mut Value) {
-        let Some(key) = row["session"].as_u64() else { return };
-        let arrived_ms = row["timestamp"].as_u64().unwrap_or(0);
+    /// For a request with a session id: its session's number, and the pause before it.
+    fn add_turn(&mut self, row: &TraceRow) -> Option<(usize, u64)> {
         let number = self.sessions.len();
-        let session = self.sessions.entry(key).or_insert(Session { number, end_ms: arrived_ms });
-        line["session"] = json!(session.number);
-        line["delay_ms"] = json!(arrived_ms.saturating_sub(session.end_ms));
-        session.end_ms = session.end_ms.max(arrived_ms + row["duration_ms"].as_u64().unwrap_or(0));
+        let session = self.sessions.entry(row.session?).or_insert(Session { number, end_ms: row.timestamp });
+        let delay_ms = row.timestamp.saturating_sub(session.end_ms);
+        session.end_ms = session.end_ms.max(row.timestamp + row.duration_ms);
+        Some((session.number, delay_ms))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, from_value};
+
     use super::*;
 
     #[test]
@@ -141,7 +170,7 @@ mod tests {
         let mut written = Written::default();
         let mut file = Vec::new();
         for rows in [[row(1100, Some(u64::MAX)), row(1000, Some(u64::MAX))], [row(1200, None), row(1300, Some(7))]] {
-            written.add(&json!({"rows": rows}), 1000, &mut file).unwrap();
+            written.add(from_value(json!({"rows": rows})).unwrap(), 1000, &mut file).unwrap();
         }
         let lines = serde_json::Deserializer::from_slice(&file).into_iter::<Value>().map(Result::unwrap);
         let turns: Value = lines.map(|line| json!([line["session"], line["delay_ms"]])).collect();

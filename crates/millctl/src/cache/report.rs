@@ -4,15 +4,16 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::Args;
+use millrace_admin::Request;
+use millrace_admin::report::{
+    Advice, CacheReport, CurvePoint, ModelReport, Money, Prices, ReportQuery, TenantReport, TierHits, Totals,
+};
 use millrace_options::PriceList;
-use serde_json::{Value, json};
 
 use super::record::duration;
-use super::size;
-use crate::exit::Exit;
-use crate::output::{Ask, Line};
+use crate::output::Ask;
 use crate::prompt::OfModel;
-use crate::table::{Cell, Column, Page, Tone, cell, column, list, text};
+use crate::table::{Cell, Field, Page, Tone, cell, joined, optional, size};
 
 #[derive(Args, Debug)]
 pub struct Report {
@@ -43,48 +44,32 @@ pub struct Report {
 /// Characters of a bar that shows 100 %.
 const BAR_CHARS: f64 = 40.0;
 
-const TENANTS: &[Column] = &[
-    column("TENANT", "tenant"),
-    column("REQUESTS", "requests"),
-    column("PROMPT TOKENS", "prompt_tokens"),
-    column("HIT RATE", "hit_rate").by(percent),
-    column("PREFILL SAVED", "saved_prefill_us").by(seconds),
+const TENANTS: &[Field<TenantReport>] = &[
+    Field::new("TENANT", |row| cell(&row.tenant)),
+    Field::new("REQUESTS", |row| cell(row.totals.requests)),
+    Field::new("PROMPT TOKENS", |row| cell(row.totals.prompt_tokens)),
+    Field::new("HIT RATE", |row| percent(row.totals.hit_rate)),
+    Field::new("PREFILL SAVED", |row| seconds(row.totals.saved_prefill_us)),
 ];
-const TIERS: &[Column] = &[
-    column("HIT IN", "name"),
-    column("TOKENS", "cached_tokens"),
-    column("OF PROMPTS", "share").by(percent),
-    column("PREFILL SAVED", "saved_prefill_us").by(seconds),
-];
-const CAUSES: &[Column] = &[column("MISSED AS", "name"), column("TOKENS", "tokens"), column("OF PROMPTS", "share").by(percent)];
-const CURVE: &[Column] = &[
-    column("CACHE SIZE", "factor").by(factor),
-    column("BYTES", "bytes").by(size),
-    column("PREDICTED HIT RATE", "hit_rate").by(percent),
-    column("", "hit_rate").by(|rate| cell("#".repeat((rate.as_f64().unwrap_or(0.0).min(1.0) * BAR_CHARS).round() as usize))),
+const CURVE: &[Field<CurvePoint>] = &[
+    Field::new("CACHE SIZE", |point| factor(point.factor)),
+    Field::new("BYTES", |point| size(point.bytes)),
+    Field::new("PREDICTED HIT RATE", |point| percent(Some(point.hit_rate))),
+    Field::new("", |point| cell("#".repeat((point.hit_rate.clamp(0.0, 1.0) * BAR_CHARS).round() as usize))),
 ];
 
 pub(super) async fn run(args: Report) -> Result<()> {
     let given = args.prices.unwrap_or_default();
     let gib_month = |byte_hour: f64| byte_hour * bytesize::GIB as f64 * PriceList::MONTH_HOURS;
-    let prices = json!({
-        "gpu_hour": given.gpu_hour.or(args.gpu_price),
-        "memory_gib_month": given.host_byte_hour.map(gib_month).or(args.memory_price),
-        "disk_gib_month": given.disk_byte_hour.map(gib_month).or(args.disk_price),
-        "shared_gib_month": given.shared_byte_hour.map(gib_month),
-    });
-    let period_ms = args.period.map(|period| u64::try_from(period.as_millis()).unwrap_or(u64::MAX));
-    let query = args.model.select(json!({"q": "cache_report", "tenant": args.tenant, "period_ms": period_ms, "prices": prices}));
-    let has_options =
-        period_ms.is_some() || args.prices.is_some() || args.gpu_price.or(args.memory_price).or(args.disk_price).is_some();
-    let question = async |line: &mut Line| {
-        let report = line.ask(&query).await?;
-        if has_options && report["period_ms"].is_null() {
-            return Err(Exit::Failed.error("this coordinator is too old to apply --period or a price; upgrade the cluster"));
-        }
-        Ok(report)
+    let prices = Prices {
+        gpu_hour: given.gpu_hour.or(args.gpu_price),
+        memory_gib_month: given.host_byte_hour.map(gib_month).or(args.memory_price),
+        disk_gib_month: given.disk_byte_hour.map(gib_month).or(args.disk_price),
+        shared_gib_month: given.shared_byte_hour.map(gib_month),
     };
-    args.ask.show_of(question, page).await.map(drop)
+    let period_ms = args.period.map(|period| u64::try_from(period.as_millis()).unwrap_or(u64::MAX));
+    let query = ReportQuery { model: args.model.model, tenant: args.tenant, period_ms, prices };
+    args.ask.show(Request::CacheReport(query), page).await
 }
 
 fn price(text: &str) -> Result<f64, String> {
@@ -92,83 +77,94 @@ fn price(text: &str) -> Result<f64, String> {
     price.ok_or_else(|| "expected a number that is 0 or more, without a currency, such as 2.5".into())
 }
 
-fn page(report: &Value) -> Page {
+fn page(report: &CacheReport) -> Page {
     let mut page = Page::new();
-    if !list(&report["missing"]).is_empty() {
-        page = warn(page, format!("no answer from {}", text(&report["missing"])));
+    if !report.missing.is_empty() {
+        page = warn(page, format!("no answer from {}", joined(&report.missing)));
     }
-    if !list(&report["restarted"]).is_empty() {
-        page = warn(page, format!("the totals lack what {} served before starting", text(&report["restarted"])));
+    if !report.restarted.is_empty() {
+        page = warn(page, format!("the totals lack what {} served before starting", joined(&report.restarted)));
     }
-    let models = list(&report["models"]);
-    for (at, model) in models.iter().enumerate() {
+    for (at, model) in report.models.iter().enumerate() {
         page = of_model(if at > 0 { page.line("") } else { page }, model, report);
     }
-    page.named("model", "model", models)
+    page.with_names("model", report.models.iter().map(|model| &model.totals.model))
 }
 
 fn warn(page: Page, warning: String) -> Page {
     page.cells([cell(format_args!("warning: {warning}")).tone(Tone::Warn)])
 }
 
-fn of_model(page: Page, model: &Value, report: &Value) -> Page {
-    let (name, prompt_tokens) = (text(&model["model"]), model["prompt_tokens"].as_f64().unwrap_or(0.0));
-    if prompt_tokens == 0.0 {
-        return page.line(format_args!("{name}: no requests in this period"));
+fn of_model(page: Page, model: &ModelReport, report: &CacheReport) -> Page {
+    let totals = &model.totals;
+    if totals.prompt_tokens == 0 {
+        return page.line(format_args!("{}: no requests in this period", totals.model));
     }
-    let rows = |field: &str, row: fn(&Value) -> (Value, &Value)| -> Vec<Value> {
-        let counted = model[field].as_object().into_iter().flatten().filter_map(|(name, value)| {
-            let (mut row, tokens) = row(value);
-            (row["name"], row["share"]) = (json!(name), json!(tokens.as_f64().filter(|tokens| *tokens > 0.0)? / prompt_tokens));
-            Some(row)
-        });
-        counted.collect()
-    };
-    let (tiers, causes) = (
-        rows("tiers", |tier| (tier.clone(), &tier["cached_tokens"])),
-        rows("missed_tokens", |tokens| (json!({"tokens": tokens}), tokens)),
-    );
     let mut page = page.cells([
-        cell(format_args!("{name}: hit rate")),
-        percent(&model["hit_rate"]),
+        cell(format_args!("{}: hit rate", totals.model)),
+        percent(totals.hit_rate),
         cell("prefill saved"),
-        seconds(&model["saved_prefill_us"]),
-        cell(report["period_ms"].as_u64().map(|ms| format!("in the last {}", period(ms))).unwrap_or_default()),
+        seconds(totals.saved_prefill_us),
+        cell(format_args!("in the last {}", period(report.period_ms))),
     ]);
-    if let Some(saved) = model["money"]["saved"].as_f64() {
-        let monthly = model["money"]["saved_per_month"].as_f64().unwrap_or(0.0);
-        page = page.line(format_args!("That is {} of GPU time, or {} a month at this load.", money(saved), money(monthly)));
+    if let Some(Money { saved, saved_per_month }) = model.money {
+        page = page.line(format_args!("That is {} of GPU time, or {} a month at this load.", money(saved), money(saved_per_month)));
     }
-    let tenants: Vec<Value> = list(&report["tenants"]).iter().filter(|tenant| tenant["model"] == model["model"]).cloned().collect();
-    for (columns, rows) in [(TENANTS, &tenants[..]), (TIERS, &tiers), (CAUSES, &causes), (CURVE, list(&model["curve"]))] {
-        if !rows.is_empty() {
-            page = page.line("").table(columns, rows);
-        }
+
+    let tenants = Vec::from_iter(report.tenants.iter().filter(|tenant| tenant.totals.model == totals.model).cloned());
+    page = add_table(page, TENANTS, &tenants);
+    page = add_hits_and_misses(page, totals);
+    page = add_table(page, CURVE, model.curve.as_deref().unwrap_or_default());
+    if let Some(hit_rate_max) = model.hit_rate_max.flatten() {
+        page = page.cells([cell("without a limit:"), percent(Some(hit_rate_max))]);
     }
-    if !model["hit_rate_max"].is_null() {
-        page = page.cells([cell("without a limit:"), percent(&model["hit_rate_max"])]);
+
+    for warning in model.warnings.iter().flatten() {
+        page = warn(page, warning.text.clone());
     }
-    for warning in list(&model["warnings"]) {
-        page = warn(page, text(&warning["text"]));
-    }
-    // Coordinators of 0.4 give no advice.
-    if model["advice"].is_null() { page } else { with_advice(page.line(""), list(&model["advice"])) }
+    with_advice(page.line(""), &model.advice)
 }
 
-fn with_advice(mut page: Page, actions: &[Value]) -> Page {
+fn add_table<Row>(page: Page, fields: &[Field<Row>], rows: &[Row]) -> Page {
+    if rows.is_empty() { page } else { page.line("").rows(fields, rows) }
+}
+
+/// Adds the tiers that had hits and the causes that had misses, each with its share of the prompts.
+fn add_hits_and_misses(page: Page, totals: &Totals) -> Page {
+    let share = |tokens: u64| tokens as f64 / totals.prompt_tokens as f64;
+
+    let fields: &[Field<(&String, &TierHits, f64)>] = &[
+        Field::new("HIT IN", |(tier, ..)| cell(tier)),
+        Field::new("TOKENS", |(_, hits, _)| cell(hits.cached_tokens)),
+        Field::new("OF PROMPTS", |(.., share)| percent(Some(*share))),
+        Field::new("PREFILL SAVED", |(_, hits, _)| seconds(hits.saved_prefill_us)),
+    ];
+    let tiers = totals.tiers.0.iter().filter(|(_, hits)| hits.cached_tokens > 0);
+    let page = add_table(page, fields, &Vec::from_iter(tiers.map(|(tier, hits)| (tier, hits, share(hits.cached_tokens)))));
+
+    let fields: &[Field<(&String, u64, f64)>] = &[
+        Field::new("MISSED AS", |(cause, ..)| cell(cause)),
+        Field::new("TOKENS", |(_, tokens, _)| cell(tokens)),
+        Field::new("OF PROMPTS", |(.., share)| percent(Some(*share))),
+    ];
+    let causes = totals.missed_tokens.0.iter().filter(|(_, tokens)| *tokens > 0);
+    add_table(page, fields, &Vec::from_iter(causes.map(|(cause, tokens)| (cause, *tokens, share(*tokens)))))
+}
+
+fn with_advice(mut page: Page, actions: &[Advice]) -> Page {
     if actions.is_empty() {
         return page.line("No advice: no known action would raise the hit rate by a point or more.");
     }
     page = page.cells([cell("ADVICE").tone(Tone::Head)]);
     for (number, action) in (1..).zip(actions) {
-        let mut effects = vec![format!("+{:.1} points of hit rate", 100.0 * action["gain"].as_f64().unwrap_or(0.0))];
-        effects.extend(action["saved_prefill_us"].as_f64().map(|us| format!("{:.1} s less prefill", us / 1e6)));
-        effects.extend(action["saving_per_month"].as_f64().map(|saving| format!("saves {} a month", money(saving))));
-        effects.extend(action["cost_per_month"].as_f64().map(|cost| format!("costs {} a month", money(cost))));
-        if action["net_saving_per_month"].as_f64().is_some_and(|net| net < 0.0) {
+        let mut effects = vec![format!("+{:.1} points of hit rate", 100.0 * action.gain)];
+        effects.extend(action.saved_prefill_us.map(|us| format!("{:.1} s less prefill", us as f64 / 1e6)));
+        effects.extend(action.saving_per_month.map(|saving| format!("saves {} a month", money(saving))));
+        effects.extend(action.cost_per_month.map(|cost| format!("costs {} a month", money(cost))));
+        if action.net_saving_per_month.is_some_and(|net| net < 0.0) {
             effects.push("so it does not pay".into());
         }
-        page = page.line(format_args!("{number}. {}", text(&action["text"]))).line(format_args!("   {}", effects.join(", ")));
+        page = page.line(format_args!("{number}. {}", action.text)).line(format_args!("   {}", effects.join(", ")));
     }
     page
 }
@@ -187,16 +183,16 @@ fn money(amount: f64) -> String {
     if amount < 1.0 && amount > 0.0 { format!("{amount:.4}") } else { format!("{amount:.2}") }
 }
 
-fn percent(share: &Value) -> Cell {
-    cell(share.as_f64().map_or("-".into(), |share| format!("{:.1} %", 100.0 * share)))
+fn percent(share: Option<f64>) -> Cell {
+    optional(share.filter(|share| share.is_finite()).map(|share| format!("{:.1} %", 100.0 * share)))
 }
 
-fn seconds(us: &Value) -> Cell {
-    cell(format_args!("{:.1} s", us.as_f64().unwrap_or(0.0) / 1e6))
+fn seconds(us: u64) -> Cell {
+    cell(format_args!("{:.1} s", us as f64 / 1e6))
 }
 
-fn factor(factor: &Value) -> Cell {
-    match factor.as_f64().unwrap_or(1.0) {
+fn factor(factor: f64) -> Cell {
+    match factor {
         1.0 => cell("now"),
         factor @ ..1.0 => cell(format_args!("1/{}", factor.recip())),
         factor => cell(format_args!("{factor}x")),

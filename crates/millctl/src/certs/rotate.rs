@@ -8,14 +8,14 @@ use std::time::SystemTime;
 
 use anyhow::{Context, Result};
 use futures_util::future::join_all;
-use millrace_core::message::Role;
+use millrace_admin::Request;
+use millrace_admin::status::Status;
 use millrace_net::dial::Dialer;
 use millrace_net::pki::{Authority, Leaf};
-use serde_json::json;
+use millrace_types::message::Role;
 
 use super::{Certificate, RotateArgs, folders, print};
 use crate::ask::Asker;
-use crate::cluster::Status;
 use crate::cluster_file::{ClusterFile, FILE};
 use crate::context::{Reach, Resolve, Which};
 use crate::dates::days_left;
@@ -97,7 +97,7 @@ async fn targets(asker: &mut Asker, reach: &Reach) -> BTreeMap<String, Dialer> {
         }
     }
     // Without an answer only the replicas that we know are looked at.
-    let status = asker.ask(&json!({"q": "status"})).await.ok().and_then(|status| serde_json::from_value::<Status>(status).ok());
+    let status = asker.ask(&Request::Status).await;
     for (name, target) in told(&status.unwrap_or_default()) {
         targets.entry(name).or_insert(target);
     }
@@ -110,7 +110,11 @@ fn told(status: &Status) -> Vec<(String, Dialer)> {
         let addr = member.address.as_ref()?.parse().ok()?;
         Some((member.name.clone(), Dialer::new(addr, Role::Coordinator, Some(member.name.clone()))))
     });
-    let nodes = status.nodes.iter().filter(|node| node.alive()).filter_map(|node| Some((node.name.clone(), node.target()?)));
+    let nodes = status
+        .nodes
+        .iter()
+        .filter(|node| node.is_alive())
+        .filter_map(|node| Some((node.name.clone(), crate::nodes::target(node)?)));
     replicas.chain(nodes).collect()
 }
 
@@ -155,6 +159,7 @@ async fn look(asker: &Asker, holders: Vec<(&String, &Dialer)>, one: &mut Certifi
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
     use std::path::Path;
     use std::time::Duration;
 

@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Parser};
-use millrace_core::layout::{Dtype, KvCacheDtype};
-use millrace_core::message::Role;
 use millrace_net::shutdown::Shutdown;
 use millrace_options::FromNode;
+use millrace_types::layout::{Dtype, KvDtype};
+use millrace_types::message::Role;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -49,7 +49,7 @@ pub struct DemoArgs {
     #[arg(from_node = "dtype")]
     dtype: Dtype,
     #[arg(from_node = "kv-dtype")]
-    kv_dtype: Option<KvCacheDtype>,
+    kv_dtype: Option<KvDtype>,
     /// Compute threads of each node; 0 divides the CPUs among the nodes
     #[arg(long, default_value_t = 0)]
     threads: u16,

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
-use millrace_core::layout::Dtype;
-use millrace_core::message::Role;
 use millrace_files::escape::terminal_lines;
+use millrace_types::layout::Dtype;
+use millrace_types::message::Role;
 use serde_json::Value;
 
 use super::Seen;

@@ -9,7 +9,7 @@ use http_body_util::{BodyExt, Full};
 use serde_json::{Value, json};
 
 use crate::chat::sse::Chunks;
-use crate::front::{HttpClient, http_client};
+use millrace_proxy::{HttpClient, http_client};
 
 /// Characters of an error's body that are shown.
 const ERROR_CHARS_MAX: usize = 400;

@@ -9,16 +9,16 @@ mod storage;
 use std::collections::BTreeSet;
 use std::fmt::Display;
 
+use millrace_admin::cache::{CacheStat, Differing, Drift, NodeCache};
+use millrace_admin::members::{Member, MemberRole};
+use millrace_admin::nodes::{Node, NodeState};
 use millrace_net::pki::{ALPN, Leaf};
 use serde::Serialize;
-use serde_json::Value;
 
 use super::views::is_silent;
 use super::{Findings, Replica};
 use crate::certs::RENEW_DAYS;
-use crate::cluster::Member;
 use crate::dates::days_left;
-use crate::nodes::Node;
 
 /// Entries that a replica may be behind before it is said.
 const LAG_MAX: u64 = 256;
@@ -136,7 +136,9 @@ fn replicas(findings: &Findings) -> Vec<Check> {
         if let Err(reason) = member {
             let detail =
                 if reason.starts_with(address) { format!("{name} at {reason}") } else { format!("{name} at {address}: {reason}") };
-            let cure = if reason.contains("expired") {
+            let cure = if reason.contains(millrace_net::protocol::STEP) {
+                "it is of another release: use the millctl of that release, or finish the upgrade as stated"
+            } else if reason.contains("expired") {
                 "give it new certificates (`millctl certs rotate`) before anything else: with these it would not start again"
             } else if findings.status.iter().flat_map(|status| &status.members).any(|peer| peer.name == *name && peer.reachable) {
                 "other replicas reach it, so look at the network between it and this machine"
@@ -155,9 +157,9 @@ fn replicas(findings: &Findings) -> Vec<Check> {
 
 fn quorum(findings: &Findings) -> Vec<Check> {
     let mut topic = Topic::new("quorum");
-    let learners = findings.members().filter(|member| member.role == "learner").count();
+    let learners = findings.members().filter(|member| member.role == MemberRole::Learner).count();
     let (answer, all) = (findings.members().count() - learners, findings.replicas.len() - learners);
-    let leaders: BTreeSet<&str> = findings.members().filter(|m| m.role == "leader").map(|m| m.name.as_str()).collect();
+    let leaders: BTreeSet<&str> = findings.members().filter(|m| m.role == MemberRole::Leader).map(|m| m.name.as_str()).collect();
     let Some(status) = findings.status.as_ref().filter(|status| status.quorum) else {
         let needed = all / 2 + 1;
         let cure = if answer >= needed {
@@ -175,7 +177,7 @@ fn quorum(findings: &Findings) -> Vec<Check> {
     }
     let leader = status.leader.as_deref().unwrap_or("nobody");
     let cuts = network::cut_replicas(findings);
-    for voter in findings.members().filter(|member| member.role != "learner" && member.name != leader) {
+    for voter in findings.members().filter(|member| member.role != MemberRole::Learner && member.name != leader) {
         if cuts.iter().any(|(a, b)| [a, b].contains(&&voter.name) && (a == leader || b == leader)) {
             let detail = format!("{} is cut off from the leader {leader}, so it does not vote", voter.name);
             topic.bad(detail, "mend that link before you restart another coordinator, which may lose the quorum");
@@ -190,12 +192,12 @@ fn quorum(findings: &Findings) -> Vec<Check> {
 fn log(findings: &Findings) -> Vec<Check> {
     let mut topic = Topic::told("log", findings);
     for member in findings.members() {
-        if let Some(failure) = &member.failure {
+        if let Some(failure) = &member.health.failure {
             let cure = "its disk failed: free space or replace the disk, then start the replica again";
             topic.bad(format_args!("{} has stopped: {failure}", member.name), cure);
         }
     }
-    for member in findings.members().filter(|member| member.disk_full) {
+    for member in findings.members().filter(|member| member.health.disk_full) {
         let detail = format!("the disk of {} is full: it learns nothing new, and takes no requests unless it leads", member.name);
         topic.bad(detail, "free space there; it goes on by itself");
     }
@@ -216,7 +218,7 @@ fn versions(findings: &Findings) -> Vec<Check> {
     let mut topic = Topic::told("versions", findings);
     let ours = (env!("CARGO_PKG_VERSION"), String::from_utf8_lossy(ALPN));
     for member in findings.members() {
-        let theirs = (member.version.as_deref().unwrap_or("unknown"), member.protocol.as_deref().unwrap_or("unknown"));
+        let theirs = (member.health.version.as_str(), member.health.protocol.as_deref().unwrap_or("unknown"));
         if theirs != (ours.0, &*ours.1) {
             let detail = format!(
                 "{} is {} and speaks {}; this millctl is {} and speaks {}",
@@ -232,7 +234,7 @@ fn models(findings: &Findings) -> Vec<Check> {
     let mut topic = Topic::told("models", findings);
     let summary = models::check(&mut topic, findings);
     let mut refusals: Vec<_> =
-        findings.members().flat_map(|member| member.refusals.iter().map(|one| (&member.name, one))).collect();
+        findings.members().flat_map(|member| member.health.refusals.iter().map(|one| (&member.name, one))).collect();
     refusals.sort_by_key(|(_, refusal)| refusal.ago_ms);
     let mut told = BTreeSet::new();
     for (by, refusal) in refusals {
@@ -291,25 +293,25 @@ fn nodes(findings: &Findings) -> Vec<Check> {
         let name = &node.name;
         let heard = node.last_heard_ms.map_or_else(|| "never heard here".into(), |ms| format!("last heard {ms} ms ago"));
         let room = node.blocks.free.zip(node.blocks.evictable);
-        match node.state.as_str() {
-            "left" => {}
-            "dead" => {
+        match node.state {
+            NodeState::Left => {}
+            NodeState::Dead => {
                 let cure = format!("start it again, or another in its place, or `millctl nodes forget {name}`");
                 topic.warn(format_args!("{name} is dead"), cure);
             }
             _ if is_silent(node) => {
                 topic.bad(format_args!("{name} is silent: {heard}"), "see whether its process runs and reaches the replicas")
             }
-            "up" if findings.replicas.iter().any(|replica| replica.routing.indexing_nodes.contains_key(name)) => {
+            NodeState::Up if findings.replicas.iter().any(|replica| replica.is_indexing(name)) => {
                 topic.warn(format_args!("{name} is adding its stored KV to the index"), "wait: it takes requests within seconds");
             }
-            "up" if !node.usable => topic.bad(
+            NodeState::Up if !node.usable => topic.bad(
                 format_args!("{name} sends heartbeats but receives nothing, so it gets no requests"),
                 "look at the network towards it: UDP has to pass both ways",
             ),
-            "cordoned" | "draining" => {
+            NodeState::Cordoned | NodeState::Draining => {
                 topic.warn(
-                    format_args!("{name} is {}", node.state),
+                    format_args!("{name} is {}", node.state.as_str()),
                     format_args!("`millctl nodes uncordon {name}` when it may serve again"),
                 );
             }
@@ -341,26 +343,22 @@ fn index(findings: &Findings) -> Vec<Check> {
         topic.add(Verdict::Unknown, "no replica is reachable", "start a replica");
         return topic.checks;
     };
-    let count = |value: &Value, name: &str| value[name].as_u64().unwrap_or(0);
-    for node in cache["nodes"].as_array().into_iter().flatten() {
-        let (name, refused) = (node["name"].as_str().unwrap_or("?"), count(node, "refused"));
-        if refused > 0 {
-            let cure =
-                "the KV index is full: lower --kv-index-share to 33554432 divided by the number of nodes, and upgrade older nodes";
+    for NodeCache { name, refused, .. } in &cache.nodes {
+        if *refused > 0 {
+            let cure = "the KV index is full: lower --kv-index-share to 33554432 divided by the number of nodes";
             topic.warn(format_args!("{refused} blocks of {name} are not indexed"), cure);
         }
     }
-    let (found, repaired) = (count(&cache["drift"], "found"), count(&cache["drift"], "repaired"));
+    let Drift { found, repaired } = cache.drift;
     if found > repaired {
         let cure = "the node is asked for all of its blocks by itself; if this stays, restart that node";
         topic.warn(format_args!("{} of {found} drifts are not repaired yet", found - repaired), cure);
     }
-    for differs in cache["replicas"]["differing"].as_array().into_iter().flatten() {
-        let (replica, entry) = (count(differs, "replica"), count(differs, "entry"));
+    for Differing { replica, entry } in &cache.replicas.differing {
         let cure = "stop it and replace it with an empty one: `millctl members replace`; keep its folder, it shows a defect";
         topic.bad(format_args!("replica {replica} differs from the majority after entry {entry}"), cure);
     }
-    let (blocks, holders, most) = (count(cache, "blocks"), count(cache, "holders"), count(cache, "holders_max"));
+    let CacheStat { blocks, holders, holders_max: most, .. } = *cache;
     if most > 0 && holders.saturating_mul(10) > most.saturating_mul(9) {
         let cure = "lower --kv-index-share; beyond the bound new blocks are not known and are computed again";
         topic.warn(format_args!("{holders} of at most {most} index entries are in use"), cure);
@@ -382,7 +380,7 @@ fn gateways(findings: &Findings) -> Vec<Check> {
             );
         }
         if let Some(Err(error)) = &replica.http {
-            let why = member.not_ready.as_ref().map_or_else(String::new, |why| format!(" ({why})"));
+            let why = member.health.not_ready.as_ref().map_or_else(String::new, |why| format!(" ({why})"));
             topic.warn(format_args!("{} at {scheme}{http} {error}{why}", replica.name), cure);
         }
     }
@@ -401,18 +399,19 @@ fn gateways(findings: &Findings) -> Vec<Check> {
 mod tests {
     use std::time::{Duration, SystemTime};
 
-    use serde_json::json;
+    use serde_json::{Value, from_value, json};
 
     use super::*;
 
     fn replica(id: u64) -> Replica {
         let member = json!({"id": id, "name": format!("c-{id}"), "role": if id == 1 { "leader" } else { "follower" }, "reachable": true, "term": 3,
             "applied": 9, "lag": 0, "version": env!("CARGO_PKG_VERSION"), "protocol": String::from_utf8_lossy(ALPN), "http": "127.0.0.1:1",
-            "model": {"name": "m", "fingerprint": "aa"}});
+            "models": [{"name": "m", "fingerprint": "aa", "ready": true}]});
+        let member: Member = from_value(member).unwrap();
         let leaf = Leaf { serial: "1".into(), valid_until: SystemTime::UNIX_EPOCH + Duration::from_secs(100 * 86_400) };
         Replica {
-            models: crate::status::Served::of_member(&member),
-            member: Ok(serde_json::from_value(member).unwrap()),
+            models: member.health.models.clone(),
+            member: Ok(member),
             leaf: Some(leaf),
             skew_ms: Some((id as i64, 1)),
             http: Some(Ok(())),
@@ -425,8 +424,8 @@ mod tests {
         let members: Vec<Member> = replicas.iter().map(|replica| replica.member.clone().unwrap()).collect();
         let node = json!({"name": "d-1", "kind": "decode", "state": "up", "usable": true, "last_heard_ms": 5, "model": {"fingerprint": "aa"},
             "blocks": {"total": 8, "free": 8, "evictable": 0}});
-        let mut status: crate::cluster::Status =
-            serde_json::from_value(json!({"quorum": true, "leader": "c-1", "nodes": [node]})).unwrap();
+        let mut status: millrace_admin::status::Status =
+            from_value(json!({"quorum": true, "leader": "c-1", "nodes": [node]})).unwrap();
         status.members = members;
         let leaf = replicas[0].leaf.clone().unwrap();
         Findings {
@@ -435,7 +434,7 @@ mod tests {
             replicas,
             gone: Vec::new(),
             status: Some(status),
-            cache: Some(json!({"blocks": 2, "holders": 3, "nodes": []})),
+            cache: Some(CacheStat { blocks: 2, holders: 3, ..CacheStat::default() }),
             nodes: [("d-1".to_owned(), Ok(leaf))].into(),
             front: None,
             probes: Default::default(),
@@ -474,7 +473,8 @@ mod tests {
         let found = |kind: &str, age_s: u32| {
             let fault = json!({"tier": "disk", "kind": kind, "path": "/kv/a", "error": "EIO", "blocks": 128, "age_s": age_s});
             let mut findings = healthy();
-            findings.cache.as_mut().unwrap()["nodes"] = json!([{"name": "d-1", "disk": {"up": true}, "storage_faults": [fault]}]);
+            findings.cache.as_mut().unwrap().nodes =
+                from_value(json!([{"name": "d-1", "disk": {"up": true}, "storage_faults": [fault]}])).unwrap();
             sick(&findings)
         };
         for (kind, state) in [("cut", "cut short"), ("missing", "missing"), ("unreadable", "unreadable"), ("other", "damaged")] {
@@ -501,17 +501,23 @@ mod tests {
             let silence = |f: &mut Findings| f.replicas.iter_mut().for_each(|replica| replica.member = Err("gone".into()));
             assert_sick(silence, &format!("{topic}: no replica is reachable"));
         }
-        assert_sick(|f| f.replicas[1].member.as_mut().unwrap().role = "leader".into(), "c-1 and c-2 all claim to be the leader");
-        assert_sick(|f| f.replicas[1].member.as_mut().unwrap().failure = Some("fsync".into()), "log: c-2 has stopped: fsync");
+        assert_sick(|f| f.replicas[1].member.as_mut().unwrap().role = MemberRole::Leader, "c-1 and c-2 all claim to be the leader");
+        assert_sick(
+            |f| f.replicas[1].member.as_mut().unwrap().health.failure = Some("fsync".into()),
+            "log: c-2 has stopped: fsync",
+        );
         assert_sick(|f| f.status.as_mut().unwrap().members[2].lag = Some(1000), "log: c-3 is 1000 entries behind");
-        assert_sick(|f| f.replicas[0].member.as_mut().unwrap().version = Some("9.9".into()), "versions: c-1 is 9.9");
+        assert_sick(|f| f.replicas[0].member.as_mut().unwrap().health.version = "9.9".into(), "versions: c-1 is 9.9");
         assert_sick(|f| f.replicas[0].models[0].fingerprint = Some("bb".into()), "models: c-1 bb, c-2 aa");
         assert_sick(|f| f.status.as_mut().unwrap().nodes[0].model.fingerprint = "bb".into(), "models: d-1 serves");
         assert_sick(|f| f.replicas[0].models[0].name = "n".into(), "models: n is not served by c-2, c-3");
-        assert_sick(|f| f.replicas.iter_mut().for_each(|r| r.models[0].ready = Some(false)), "models: m has no usable node");
+        assert_sick(|f| f.replicas.iter_mut().for_each(|r| r.models[0].ready = false), "models: m has no usable node");
         let refusal = json!({"name": "p-9", "reason": "weights differ", "ago_ms": 2000, "times": 3});
-        let refusal: crate::cluster::Refusal = serde_json::from_value(refusal).unwrap();
-        assert_sick(|f| f.replicas[0].member.as_mut().unwrap().refusals = vec![refusal], "refused p-9 3 times, 2 s ago: weights");
+        let refusal: millrace_admin::health::Refusal = from_value(refusal).unwrap();
+        assert_sick(
+            |f| f.replicas[0].member.as_mut().unwrap().health.refusals = vec![refusal],
+            "refused p-9 3 times, 2 s ago: weights",
+        );
         let at = |days: u64| Leaf { serial: "1".into(), valid_until: SystemTime::UNIX_EPOCH + Duration::from_secs(days * 86_400) };
         assert_sick(|f| f.replicas[0].leaf = Some(at(3)), "certificates: the certificate of c-1 expires in 3 days");
         assert_sick(
@@ -528,22 +534,31 @@ mod tests {
             "d-1 showed none: no route",
         );
         assert_sick(|f| f.status.as_mut().unwrap().nodes[0].last_heard_ms = Some(5000), "nodes: d-1 is silent");
-        assert_sick(|f| f.status.as_mut().unwrap().nodes[0].state = "cordoned".into(), "nodes: d-1 is cordoned");
-        assert_sick(|f| f.replicas[1].routing.indexing_nodes = [("d-1".into(), 1)].into(), "nodes: d-1 is adding its stored KV");
+        assert_sick(|f| f.status.as_mut().unwrap().nodes[0].state = NodeState::Cordoned, "nodes: d-1 is cordoned");
+        assert_sick(
+            |f| f.replicas[1].member.as_mut().unwrap().health.indexing_nodes = [("d-1".into(), 1)].into(),
+            "nodes: d-1 is adding its stored KV",
+        );
         assert_sick(|f| f.status.as_mut().unwrap().nodes[0].usable = false, "nodes: no node is usable: nothing");
         assert_sick(
             |f| f.status.as_mut().unwrap().nodes[0].kind = "prefill".into(),
             "nodes: no decode node is usable: prefill nodes",
         );
         assert_sick(|f| f.status.as_mut().unwrap().nodes[0].blocks.free = Some(0), "nodes: d-1 is full");
-        assert_sick(|f| f.cache.as_mut().unwrap()["nodes"] = json!([{"name": "d-1", "refused": 4}]), "index: 4 blocks of d-1");
-        assert_sick(|f| f.cache.as_mut().unwrap()["drift"] = json!({"found": 3, "repaired": 2}), "index: 1 of 3 drifts");
+        assert_sick(
+            |f| f.cache.as_mut().unwrap().nodes = from_value(json!([{"name": "d-1", "refused": 4}])).unwrap(),
+            "index: 4 blocks of d-1",
+        );
+        assert_sick(
+            |f| f.cache.as_mut().unwrap().drift = from_value(json!({"found": 3, "repaired": 2})).unwrap(),
+            "index: 1 of 3 drifts",
+        );
         let differing = json!({"agreed": 5, "differing": [{"replica": 2, "entry": 77}]});
         assert_sick(
-            |f| f.cache.as_mut().unwrap()["replicas"] = differing,
+            |f| f.cache.as_mut().unwrap().replicas = from_value(differing).unwrap(),
             "index: replica 2 differs from the majority after entry 77",
         );
-        assert_sick(|f| f.cache.as_mut().unwrap()["holders_max"] = json!(3), "index: 3 of at most 3 index entries");
+        assert_sick(|f| f.cache.as_mut().unwrap().holders_max = 3, "index: 3 of at most 3 index entries");
         assert_sick(|f| f.replicas[0].http = Some(Err("answers 503".into())), "gateways: c-1 at http://127.0.0.1:1 answers 503");
         assert_sick(|f| f.replicas[0].hangs_on_large_requests = true, "c-1 at http://127.0.0.1:1 answers small requests but not");
     }
@@ -555,7 +570,7 @@ mod tests {
             for (replica, seconds) in findings.replicas.iter_mut().zip(replicas_s) {
                 replica.skew_ms = Some((seconds * 1000, 1));
             }
-            let probe = crate::doctor::probes::NodeProbe { skew_ms: node_s * 1000, error_ms: 1, certificate_until_s: None };
+            let probe = millrace_admin::probes::NodeProbe { skew_ms: node_s * 1000, error_ms: 1, certificate_until_s: None };
             findings.probes.nodes.insert("d-1".into(), probe);
             sick(&findings)
         };
@@ -570,7 +585,8 @@ mod tests {
         let found = |route: &str, model: Value| {
             let mut findings = healthy();
             for replica in &mut findings.replicas[1..] {
-                (replica.routing.route, replica.models) = (route.into(), vec![serde_json::from_value(model.clone()).unwrap()]);
+                replica.member.as_mut().unwrap().health.route = route.into();
+                replica.models = vec![from_value(model.clone()).unwrap()];
             }
             sick(&findings)
         };
@@ -590,8 +606,8 @@ mod tests {
             let mut findings = healthy();
             let refusals =
                 refusals.iter().map(|(name, ago_ms, reason)| json!({"name": name, "ago_ms": ago_ms, "reason": reason, "times": 1}));
-            let refusals = refusals.map(|refusal| serde_json::from_value(refusal).unwrap()).collect();
-            findings.replicas[0].member.as_mut().unwrap().refusals = refusals;
+            let refusals = refusals.map(|refusal| from_value(refusal).unwrap()).collect();
+            findings.replicas[0].member.as_mut().unwrap().health.refusals = refusals;
             sick(&findings)
         };
         assert_eq!(told(&[("d-1", 20_000, "weights differ")]), Vec::<String>::new(), "it serves by now");
@@ -615,7 +631,7 @@ mod tests {
         findings.replicas[2].member = Err("gone".into());
         // Who does not vote makes no quorum.
         findings.replicas.extend([4, 5].map(replica));
-        findings.replicas[3..].iter_mut().for_each(|learner| learner.member.as_mut().unwrap().role = "learner".into());
+        findings.replicas[3..].iter_mut().for_each(|learner| learner.member.as_mut().unwrap().role = MemberRole::Learner);
         findings.status.as_mut().unwrap().quorum = false;
         let cure = diagnose(&findings).into_iter().find(|check| check.name == "quorum").and_then(|check| check.cure);
         assert_eq!(cure.as_deref(), Some("2 of 3 replicas must run, 1 do: start 1 more"));

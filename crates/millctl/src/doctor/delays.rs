@@ -1,7 +1,6 @@
-//! Coordinators that stall, whose disks are slow, or that keep electing leaders. Releases before 0.8.0 report none of these.
+//! Coordinators that stall, whose disks are slow, or that keep electing leaders.
 
-use serde::Deserialize;
-use serde_json::Value;
+use millrace_admin::members::Member;
 
 use super::checks::{Check, Verdict};
 
@@ -9,30 +8,15 @@ use super::checks::{Check, Verdict};
 const SLOW_SYNCS_MIN: usize = 5;
 const ELECTIONS_MIN: usize = 8;
 
-#[derive(Deserialize)]
-struct Member {
-    name: String,
-    frequent_stalls: Option<usize>,
-    log_delays: LogDelays,
-}
-
-#[derive(Deserialize)]
-struct LogDelays {
-    slow_syncs: usize,
-    longest_sync_ms: u64,
-    is_sync_hung: bool,
-    elections: usize,
-}
-
-pub(super) fn checks(members: &[Value]) -> Vec<Check> {
-    let members = Vec::from_iter(members.iter().filter_map(|member| Member::deserialize(member).ok()));
+pub(super) fn checks(members: &[Member]) -> Vec<Check> {
     let mut checks = Vec::new();
     let mut add = |name: &str, verdict, detail, cure: &str| {
         checks.push(Check { name: name.into(), verdict, detail, cure: Some(cure.into()) });
     };
 
-    for Member { name, frequent_stalls, log_delays: log } in &members {
-        if let Some(stalls) = frequent_stalls {
+    for Member { name, health, .. } in members {
+        let log = health.log_delays;
+        if let Some(stalls) = health.frequent_stalls {
             let detail = format!("{name} is short of CPU time: it stalled {stalls} times in 30 s, which also closes its links");
             add("stalls", Verdict::Warn, detail, "raise its CPU limit, or look for swapping and for other load on its host");
         }
@@ -45,7 +29,7 @@ pub(super) fn checks(members: &[Value]) -> Vec<Check> {
         }
     }
 
-    let elections = members.iter().map(|member| member.log_delays.elections).max().unwrap_or(0);
+    let elections = members.iter().map(|member| member.health.log_delays.elections).max().unwrap_or(0);
     if elections >= ELECTIONS_MIN {
         let cure = "mend any stalls, slow syncs or lossy links of the coordinators, or raise their --election-timeout";
         add("elections", Verdict::Warn, format!("{elections} Raft elections in a minute"), cure);
@@ -55,7 +39,7 @@ pub(super) fn checks(members: &[Value]) -> Vec<Check> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{from_value, json};
 
     use super::*;
 
@@ -64,9 +48,9 @@ mod tests {
         let member = |name: &str, stalls: Option<u8>, slow_syncs: u8, is_sync_hung: bool, elections: u8| {
             let log =
                 json!({"slow_syncs": slow_syncs, "longest_sync_ms": 900, "is_sync_hung": is_sync_hung, "elections": elections});
-            json!({"name": name, "frequent_stalls": stalls, "log_delays": log})
+            from_value::<Member>(json!({"name": name, "frequent_stalls": stalls, "log_delays": log})).unwrap()
         };
-        assert_eq!(checks(&[member("c-1", None, 4, false, 7), json!({"name": "old"})]), []);
+        assert_eq!(checks(&[member("c-1", None, 4, false, 7), Member::default()]), []);
 
         let found = checks(&[member("c-1", Some(9), 5, false, 8), member("c-2", None, 0, true, 0)]);
         let found = Vec::from_iter(found.iter().map(|check| (check.name.as_str(), check.verdict)));

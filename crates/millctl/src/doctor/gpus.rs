@@ -3,37 +3,35 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::Value;
+use millrace_admin::nodes::{Capabilities, FailedFastPath, Node};
 
 use super::checks::{Check, Verdict};
-use crate::table::{list, text};
 
 /// A cluster of CPUs has only what its nodes warn of.
-pub(super) fn checks(nodes: &[&Value]) -> Vec<Check> {
+pub(super) fn checks(nodes: &[&Node]) -> Vec<Check> {
     let mut checks = devices(nodes);
     checks.extend(cut_contexts(nodes));
-    for node in nodes.iter().filter(|node| !node["gpu"].is_object()) {
-        for own in list(&node["warnings"]) {
-            let detail = format!("{}: {}", text(&node["name"]), text(&own["warning"]));
-            checks.push(Check { name: "node".into(), verdict: Verdict::Warn, detail, cure: Some(text(&own["cure"])) });
+    for node in nodes.iter().filter(|node| node.gpu.is_none()) {
+        for own in &node.warnings {
+            let detail = format!("{}: {}", node.name, own.warning);
+            checks.push(Check { name: "node".into(), verdict: Verdict::Warn, detail, cure: Some(own.cure.clone()) });
         }
     }
     checks
 }
 
 /// A warning for each group of GPU nodes whose pools cut the context alike.
-fn cut_contexts(nodes: &[&Value]) -> Vec<Check> {
+fn cut_contexts(nodes: &[&Node]) -> Vec<Check> {
     let mut groups = BTreeMap::<_, Vec<String>>::new();
-    for node in nodes.iter().filter(|node| node["gpu"].is_object()) {
-        let tokens = |field: &str| node["capabilities"][field].as_u64().unwrap_or(0);
-        if tokens("context_tokens") < tokens("max_model_len") {
+    for node in nodes.iter().filter(|node| node.gpu.is_some()) {
+        let Capabilities { context_tokens, max_model_len, .. } = node.capabilities.unwrap_or_default();
+        if context_tokens < max_model_len {
             // Only the node knows which flags work for its model.
-            let flags: Vec<String> = list(&node["context_flags"]).iter().map(text).collect();
-            let cut = (tokens("context_tokens"), tokens("max_model_len"), flags.join(" or "));
-            groups.entry(cut).or_default().push(text(&node["name"]));
+            let cut = (context_tokens, max_model_len, node.context_flags.join(" or "));
+            groups.entry(cut).or_default().push(node.name.clone());
         }
     }
-    let check = |((served, wanted, flags), names): ((u64, u64, String), Vec<String>)| {
+    let check = |((served, wanted, flags), names): ((u32, u32, String), Vec<String>)| {
         let detail = format!("the KV pool of {} limits the context to {served} of {wanted} tokens", names.join(", "));
         let longer = if flags.is_empty() { flags } else { format!("add {flags}, or ") };
         let cure = format!("{longer}give the pool more GPU memory, or accept the limit with --max-model-len {served}");
@@ -43,15 +41,15 @@ fn cut_contexts(nodes: &[&Value]) -> Vec<Check> {
 }
 
 /// A warning for each failed fast path of `nodes` and for each of their own, or one line for all GPU nodes.
-fn devices(nodes: &[&Value]) -> Vec<Check> {
+fn devices(nodes: &[&Node]) -> Vec<Check> {
     let check = |verdict, detail, cure| Check { name: "gpu".into(), verdict, detail, cure };
     let (mut warnings, mut lines) = (Vec::new(), Vec::new());
-    for node in nodes.iter().filter(|node| node["gpu"].is_object()) {
-        let (name, device) = (text(&node["name"]), text(&node["gpu"]["name"]));
-        let paths: Vec<&str> = list(&node["gpu"]["fast_paths"]).iter().filter_map(Value::as_str).collect();
-        for failed in list(&node["gpu"]["failed_fast_paths"]) {
-            let (path, reason) = (text(&failed["name"]), text(&failed["reason"]));
-            let is_on = paths.iter().any(|on| *on == path);
+    for Node { name, gpu, warnings: own_warnings, .. } in nodes {
+        let Some(gpu) = gpu else { continue };
+        let device = &gpu.name;
+        let paths = &gpu.fast_paths;
+        for FailedFastPath { name: path, reason } in &gpu.failed_fast_paths {
+            let is_on = paths.contains(path);
             let what = if is_on { "has failed, and some steps run without it" } else { "failed its check and is off" };
             let detail = format!("{name} on {device}: the fast path `{path}` {what}: {reason}");
             let cure = format!(
@@ -60,12 +58,8 @@ fn devices(nodes: &[&Value]) -> Vec<Check> {
             );
             warnings.push(check(Verdict::Warn, detail, Some(cure)));
         }
-        for own in list(&node["warnings"]) {
-            warnings.push(check(
-                Verdict::Warn,
-                format!("{name} on {device}: {}", text(&own["warning"])),
-                Some(text(&own["cure"]).to_string()),
-            ));
+        for own in own_warnings {
+            warnings.push(check(Verdict::Warn, format!("{name} on {device}: {}", own.warning), Some(own.cure.clone())));
         }
         lines.push(format!("{name}: {device}, fast paths: {}", if paths.is_empty() { "none".into() } else { paths.join(", ") }));
     }

@@ -5,16 +5,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
+use millrace_admin::Request;
+use millrace_admin::probes::{NodeProbe, PassedPaths, PathProbe, ProbeQuery, ProbeResults};
 use rand::seq::SliceRandom;
-use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use super::views::{Pair, is_linked};
 use super::{Replica, Status};
 use crate::ask::Asker;
 use crate::context::Reach;
-use crate::table::list;
 
 /// Each node probes this many others, fewer if all together would exceed [`PATHS_MAX`], but at least [`PEERS_MIN`].
 const PEERS_MAX: usize = 12;
@@ -34,24 +33,6 @@ const SLOW_FACTOR: u64 = 10;
 /// A path is lossy if it loses one packet in so many, and at least so many in all.
 const LOSSY_ONE_IN: u64 = 200;
 const LOSSY_PACKETS_MIN: u64 = 3;
-
-/// What a node says of itself.
-#[derive(Clone, Copy, Debug, Deserialize)]
-pub(super) struct NodeProbe {
-    /// Its wall clock less ours, and how far that may be wrong. A gateway's answer has them against its own clock.
-    pub skew_ms: i64,
-    pub error_ms: i64,
-    pub certificate_until_s: Option<u64>,
-}
-
-/// What a probe found of the path from one node to another.
-#[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
-#[serde(tag = "result", rename_all = "snake_case")]
-pub(super) enum PathProbe {
-    ControlFailed { reason: String },
-    DataFailed { reason: String },
-    Passed { bytes_per_s: u64, sent_packets: u64, lost_packets: u64 },
-}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
@@ -83,24 +64,13 @@ pub(super) struct Probes {
     pub coverage: Coverage,
 }
 
-impl PathProbe {
-    pub(super) const fn has_passed(&self) -> bool {
-        matches!(self, Self::Passed { .. })
-    }
-
-    /// `None` too if the hosts were too busy to measure it.
-    pub(super) const fn bytes_per_s(&self) -> Option<u64> {
-        if let Self::Passed { bytes_per_s: bytes_per_s @ 1.., .. } = self { Some(*bytes_per_s) } else { None }
-    }
-}
-
 impl Coverage {
     /// A line for the report, if there are any paths.
     pub(super) fn line(&self) -> Option<String> {
         let Self { nodes, paths, probed, sampled } = self;
         let rest = match (sampled, probed < paths) {
             (true, _) => ": a sample that includes every node that can probe, and differs from run to run",
-            (false, true) => "; the others have a node that is silent, busy or of an earlier release",
+            (false, true) => "; the others have a node that is silent or busy",
             (false, false) => "",
         };
         (*paths > 0).then(|| format!("probed {probed} of {paths} paths between {nodes} nodes{rest}"))
@@ -165,50 +135,67 @@ impl Probes {
 /// A gateway that can order probes.
 struct Gateway<'a> {
     asker: Asker,
-    /// The nodes that it has a link with, and that know probes.
+    /// The nodes that it has a link with.
     nodes: BTreeSet<&'a str>,
     skew_ms: (i64, i64),
 }
 
 impl<'a> Gateway<'a> {
     fn of(reach: &Reach, replica: &'a Replica) -> Option<Self> {
-        let views = replica.status.as_ref()?.nodes.iter().zip(list(&replica.status_json["nodes"]));
-        let able = views.filter(|(node, json)| is_linked(node) && json["answers_probes"] == true);
-        let nodes = able.map(|(node, _)| node.name.as_str()).collect();
+        let nodes = replica.status.as_ref()?.nodes.iter().filter(|node| is_linked(node)).map(|node| node.name.as_str()).collect();
         Some(Self { asker: Asker::to(&replica.alone(reach)).ok()?, nodes, skew_ms: replica.skew_ms? })
     }
 
-    /// Tells the gateway's router the paths that work. One of an earlier release refuses them.
+    /// Tells the gateway's router the paths that work.
     async fn finish(mut self, probes: &Probes) {
-        let passed: Vec<&Pair> = probes.paths.keys().filter(|pair| probes.paths[*pair].has_passed()).collect();
+        let passed = BTreeSet::from_iter(probes.paths.keys().filter(|pair| probes.paths[*pair].has_passed()).cloned());
         if !passed.is_empty() {
-            let _ = self.asker.ask(&json!({"q": "probed", "passed": passed})).await;
+            let _ = self.asker.ask::<()>(&Request::Probed(PassedPaths { passed })).await;
         }
         self.asker.close().await;
     }
 
-    /// The results of `subjects`, which are the query's `field`.
-    async fn ask<S: Clone + Serialize, R: DeserializeOwned>(&mut self, field: &str, subjects: Vec<&S>) -> Vec<(S, R)> {
-        let mut results = Vec::new();
-        for subjects in subjects.chunks(QUERY_MAX) {
-            let answer: Value = self.asker.ask(&json!({"q": "probe", field: subjects})).await.unwrap_or_default();
-            let answered = subjects.iter().zip(list(&answer[field]));
-            results.extend(answered.filter_map(|(subject, result)| Some(((*subject).clone(), R::deserialize(result).ok()?))));
+    /// The nodes that answer, with their clocks against ours.
+    async fn probe_nodes(&mut self, nodes: Vec<String>) -> Vec<(String, NodeProbe)> {
+        let mut found = Vec::new();
+        for nodes in nodes.chunks(QUERY_MAX) {
+            let results = self.ask(ProbeQuery { nodes: nodes.to_vec(), paths: Vec::new() }).await;
+            found.extend(nodes.iter().zip(results.nodes).filter_map(|(node, probe)| Some((node.clone(), probe?))));
         }
-        results
+
+        let (skew_ms, error_ms) = self.skew_ms;
+        for (_, probe) in &mut found {
+            probe.skew_ms = probe.skew_ms.saturating_add(skew_ms);
+            probe.error_ms = probe.error_ms.saturating_add(error_ms);
+        }
+        found
+    }
+
+    async fn probe_paths(&mut self, paths: Vec<Pair>) -> Vec<(Pair, PathProbe)> {
+        let mut found = Vec::new();
+        for paths in paths.chunks(QUERY_MAX) {
+            let results = self.ask(ProbeQuery { nodes: Vec::new(), paths: paths.to_vec() }).await;
+            found.extend(paths.iter().zip(results.paths).filter_map(|(path, probe)| Some((path.clone(), probe?))));
+        }
+        found
+    }
+
+    /// A gateway that does not answer has no results.
+    async fn ask(&mut self, query: ProbeQuery) -> ProbeResults {
+        self.asker.ask(&Request::Probe(query)).await.unwrap_or_default()
     }
 }
 
 pub(super) async fn run(reach: &Reach, replicas: &[Replica], status: Option<&Status>) -> Probes {
     let mut gateways: Vec<Gateway> = replicas.iter().filter_map(|replica| Gateway::of(reach, replica)).collect();
     let mut probes = Probes::default();
-    for node in replicas.iter().flat_map(|replica| list(&replica.status_json["nodes"])) {
-        if let (Some(name), Some(zone)) = (node["name"].as_str(), node["zone"].as_str()) {
-            probes.zones.insert(name.to_owned(), zone.to_owned());
+    for node in replicas.iter().flat_map(|replica| &replica.status).flat_map(|status| &status.nodes) {
+        if let Some(zone) = &node.zone {
+            probes.zones.insert(node.name.clone(), zone.clone());
         }
     }
     let mut models = BTreeMap::<&str, Vec<String>>::new();
-    for node in status.iter().flat_map(|status| &status.nodes).filter(|node| node.alive()) {
+    for node in status.iter().flat_map(|status| &status.nodes).filter(|node| node.is_alive()) {
         models.entry(&node.model.fingerprint).or_default().push(node.name.clone());
     }
     let living: usize = models.values().map(Vec::len).sum();
@@ -229,15 +216,7 @@ pub(super) async fn run(reach: &Reach, replicas: &[Replica], status: Option<&Sta
 
 async fn ask_nodes(gateways: &mut [Gateway<'_>], nodes: &[String]) -> BTreeMap<String, NodeProbe> {
     let shares = share(gateways, nodes, |gateway, name| gateway.nodes.contains(name.as_str()));
-    let asked = gateways.iter_mut().zip(shares).map(async |(gateway, nodes)| {
-        let mut results = gateway.ask::<_, NodeProbe>("nodes", nodes).await;
-        let (skew_ms, error_ms) = gateway.skew_ms;
-        for (_, probe) in &mut results {
-            probe.skew_ms = probe.skew_ms.saturating_add(skew_ms);
-            probe.error_ms = probe.error_ms.saturating_add(error_ms);
-        }
-        results
-    });
+    let asked = gateways.iter_mut().zip(shares).map(|(gateway, nodes)| gateway.probe_nodes(nodes));
     join_all(asked).await.into_iter().flatten().collect()
 }
 
@@ -245,16 +224,16 @@ async fn ask_paths(gateways: &mut [Gateway<'_>], paths: &[Pair]) -> BTreeMap<Pai
     let shares = share(gateways, paths, |gateway, (sender, receiver)| {
         gateway.nodes.contains(sender.as_str()) && gateway.nodes.contains(receiver.as_str())
     });
-    let asked = gateways.iter_mut().zip(shares).map(|(gateway, paths)| gateway.ask("paths", paths));
+    let asked = gateways.iter_mut().zip(shares).map(|(gateway, paths)| gateway.probe_paths(paths));
     join_all(asked).await.into_iter().flatten().collect()
 }
 
 /// Gives each subject to the first gateway that can probe it.
-fn share<'a, S>(gateways: &[Gateway], subjects: &'a [S], can_probe: impl Fn(&Gateway, &S) -> bool) -> Vec<Vec<&'a S>> {
+fn share<S: Clone>(gateways: &[Gateway], subjects: &[S], can_probe: impl Fn(&Gateway, &S) -> bool) -> Vec<Vec<S>> {
     let mut shares = vec![Vec::new(); gateways.len()];
     for subject in subjects {
         if let Some(index) = gateways.iter().position(|gateway| can_probe(gateway, subject)) {
-            shares[index].push(subject);
+            shares[index].push(subject.clone());
         }
     }
     shares

@@ -2,18 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::Value;
+use millrace_admin::health::Quarantined;
+use millrace_admin::members::Member;
 
 use super::checks::{Check, Verdict};
-use crate::table::{list, text};
 
 /// A warning for each request that any of the coordinators in `members` has in quarantine.
-pub(super) fn checks(members: &[Value]) -> Vec<Check> {
-    let all = members.iter().flat_map(|member| list(&member["quarantined"]));
-    let by_request: BTreeMap<_, _> = all.map(|each| (text(&each["request"]), each)).collect();
-    let check = |(request, each): (_, &Value)| {
-        let nodes: Vec<_> = list(&each["nodes"]).iter().map(text).collect();
-        let (tenant, model, seconds) = (text(&each["tenant"]), text(&each["model"]), each["left_ms"].as_u64().unwrap_or(0) / 1000);
+pub(super) fn checks(members: &[Member]) -> Vec<Check> {
+    let all = members.iter().flat_map(|member| &member.health.quarantined);
+    let by_request: BTreeMap<_, _> = all.map(|each| (&each.request, each)).collect();
+    let check = |Quarantined { request, tenant, model, nodes, left_ms }: &Quarantined| {
+        let seconds = left_ms / 1000;
         let detail = format!(
             "{} died under request {request} of tenant {tenant} for {model}; it is refused for another {seconds} s",
             nodes.join(" and ")
@@ -23,5 +22,5 @@ pub(super) fn checks(members: &[Value]) -> Vec<Check> {
         );
         Check { name: "quarantine".into(), verdict: Verdict::Warn, detail, cure: Some(cure) }
     };
-    by_request.into_iter().map(check).collect()
+    by_request.into_values().map(check).collect()
 }

@@ -2,32 +2,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use millrace_api::resources::{Resource, Shortage};
-use serde::Deserialize;
-use serde_json::Value;
+use millrace_admin::health::Resource;
+use millrace_admin::members::Member;
+use millrace_admin::nodes::Node;
 
 use super::checks::{Check, Verdict};
 
 /// A node flaps from so many rejoins in a minute.
 const REJOINS_MIN: usize = 3;
 
-#[derive(Deserialize)]
-struct Member {
-    name: String,
-    shortages: Vec<Shortage>,
-}
-
-#[derive(Deserialize)]
-struct Node {
-    name: String,
-    recent_rejoins: usize,
-}
-
-/// Releases before 0.7.0 report neither.
-pub(super) fn checks(members: &[Value], nodes: &[&Value]) -> Vec<Check> {
+pub(super) fn checks(members: &[Member], nodes: &[&Node]) -> Vec<Check> {
     let mut short = BTreeMap::<Resource, BTreeSet<String>>::new();
-    for member in members.iter().filter_map(|member| Member::deserialize(member).ok()) {
-        for shortage in member.shortages {
+    for member in members {
+        for shortage in &member.health.shortages {
             let name = shortage.proxy.map_or_else(|| member.name.clone(), |address| format!("the proxy at {address}"));
             short.entry(shortage.resource).or_default().insert(name);
         }
@@ -41,7 +28,7 @@ pub(super) fn checks(members: &[Value], nodes: &[&Value]) -> Vec<Check> {
         checks.push(Check { name: "resources".into(), verdict: Verdict::Warn, detail, cure: Some(cure) });
     }
 
-    for node in nodes.iter().filter_map(|node| Node::deserialize(*node).ok()).filter(|node| node.recent_rejoins >= REJOINS_MIN) {
+    for node in nodes.iter().filter(|node| node.recent_rejoins >= REJOINS_MIN) {
         let detail = format!("{} has lost its lease and joined again {} times in a minute", node.name, node.recent_rejoins);
         let cure = format!("`millctl nodes cordon {}`, then check its network", node.name);
         checks.push(Check { name: "flapping".into(), verdict: Verdict::Warn, detail, cure: Some(cure) });
@@ -51,7 +38,7 @@ pub(super) fn checks(members: &[Value], nodes: &[&Value]) -> Vec<Check> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{from_value, json};
 
     use super::*;
 
@@ -63,7 +50,9 @@ mod tests {
             json!({"name": "c-2", "shortages": [proxy]}),
             json!({"name": "c-3"}),
         ];
-        let nodes = [&json!({"name": "d-1", "recent_rejoins": 2}), &json!({"name": "d-2", "recent_rejoins": 3})];
+        let members = members.map(|member| from_value(member).unwrap());
+        let node = |name: &str, recent_rejoins| Node { name: name.into(), recent_rejoins, ..Node::default() };
+        let nodes = [&node("d-1", 2), &node("d-2", 3)];
 
         let details = Vec::from_iter(checks(&members, &nodes).into_iter().map(|check| check.detail));
         let flapping = "d-2 has lost its lease and joined again 3 times in a minute";

@@ -1,29 +1,30 @@
 //! Agent sessions that wait or are refused because the working set is at its limit.
 
-use serde_json::Value;
+use millrace_admin::sessions::Sessions;
 
 use super::checks::{Check, Verdict};
-use crate::sessions::Sessions;
+use crate::sessions::{has_limit, usage};
 
 /// A refusal longer ago is history, milliseconds.
 const REFUSAL_MS_MAX: u64 = 60_000;
 
 const MEMORY_CURE: &str = "add nodes, host memory (--kv-host-size, or --kv-cache-size on a CPU) or storage (--kv-disk, --kv-shared); `millload size` says how much";
 
-/// One check for each model in `status` that has sessions.
-pub(super) fn checks(status: &Value) -> Vec<Check> {
-    Sessions::of_answer(status).iter().filter_map(check).collect()
+/// One check for each model that has sessions.
+pub(super) fn checks(models: &[Sessions]) -> Vec<Check> {
+    models.iter().filter(|sessions| has_limit(&sessions.working_set)).filter_map(check).collect()
 }
 
 fn check(sessions: &Sessions) -> Option<Check> {
-    let usage = format!("the working set of {} is {}", counted(sessions.active, "session"), sessions.usage());
+    let set = &sessions.working_set;
+    let usage = format!("the working set of {} is {}", counted(set.active, "session"), usage(set));
     let Some(symptoms) = symptoms(sessions) else {
-        let detail = format!("{}: {usage}", sessions.model);
-        return (sessions.active > 0).then(|| Check { name: "sessions".into(), verdict: Verdict::Ok, detail, cure: None });
+        let detail = format!("{}: {usage}", set.model);
+        return (set.active > 0).then(|| Check { name: "sessions".into(), verdict: Verdict::Ok, detail, cure: None });
     };
     let cause =
         if sessions.waiting > 0 { "the KV cache has no space for more sessions" } else { "the KV cache had no space for it" };
-    let detail = format!("{}: {symptoms}; {cause}: {usage}", sessions.model);
+    let detail = format!("{}: {symptoms}; {cause}: {usage}", set.model);
     Some(Check { name: "sessions".into(), verdict: Verdict::Warn, detail, cure: Some(MEMORY_CURE.into()) })
 }
 
@@ -48,7 +49,7 @@ fn counted(count: u64, noun: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, from_value, json};
 
     use super::*;
 
@@ -59,7 +60,7 @@ mod tests {
         sessions["working_set_tokens"] = json!(working_set_tokens);
         sessions["limit_tokens"] = json!(1000);
         sessions["capacity_tokens"] = json!(1400);
-        checks(&json!({"sessions": [sessions]})).remove(0)
+        checks(&[from_value(sessions).unwrap()]).remove(0)
     }
 
     #[test]
@@ -83,7 +84,7 @@ mod tests {
     #[test]
     fn a_cluster_that_admits_every_session_has_no_finding() {
         assert_eq!(check_of(990, json!({"refused": 7, "last_refused_ago_ms": REFUSAL_MS_MAX})).verdict, Verdict::Ok);
-        assert_eq!(checks(&json!({"sessions": [{"model": "m", "limit_tokens": 1000}]})), []);
-        assert_eq!(checks(&json!({"cluster": "of an older release"})), []);
+        assert_eq!(checks(&[from_value(json!({"model": "m", "limit_tokens": 1000})).unwrap()]), []);
+        assert_eq!(checks(&[]), []);
     }
 }

@@ -3,9 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use millrace_admin::nodes::{Node, NodeState};
+use millrace_admin::status::Status;
+
 use super::Replica;
-use crate::cluster::Status;
-use crate::nodes::Node;
 
 /// A node that was not heard from for longer is silent, milliseconds.
 const SILENT_MS_MAX: u64 = 1000;
@@ -19,7 +20,7 @@ pub(super) fn is_silent(node: &Node) -> bool {
 
 /// Whether the replica whose view has `node` exchanges packets with it. Only of a node that is up does it say that it is heard in turn.
 pub(super) fn is_linked(node: &Node) -> bool {
-    node.alive() && !is_silent(node) && (node.usable || node.state != "up")
+    node.is_alive() && !is_silent(node) && (node.usable || node.state != NodeState::Up)
 }
 
 impl Replica {
@@ -53,9 +54,9 @@ pub(super) fn node_cuts(replicas: &[Replica]) -> BTreeSet<Pair> {
     let linked: BTreeSet<_> = all.filter(|node| is_linked(node)).map(|node| (&node.name, node.epoch)).collect();
     let mut cuts = BTreeSet::new();
     for replica in replicas {
-        let is_indexing = |node: &Node| !is_silent(node) && replica.routing.indexing_nodes.contains_key(&node.name);
+        let is_indexing = |node: &Node| !is_silent(node) && replica.is_indexing(&node.name);
         let is_cut =
-            |node: &&Node| node.alive() && !is_linked(node) && !is_indexing(node) && linked.contains(&(&node.name, node.epoch));
+            |node: &&Node| node.is_alive() && !is_linked(node) && !is_indexing(node) && linked.contains(&(&node.name, node.epoch));
         let lacking = replica.lasting(|view| view.nodes.iter().filter(is_cut).map(|node| node.name.clone()).collect());
         cuts.extend(lacking.into_iter().map(|node| (replica.name.clone(), node)));
     }
@@ -65,7 +66,7 @@ pub(super) fn node_cuts(replicas: &[Replica]) -> BTreeSet<Pair> {
 /// Whether the views have something that a second look must confirm.
 pub(super) fn are_in_doubt(replicas: &[Replica]) -> bool {
     let mut nodes = replicas.iter().flat_map(Replica::views).flat_map(|view| &view.nodes);
-    nodes.any(|node| node.alive() && !is_linked(node)) || !replica_cuts(replicas).is_empty()
+    nodes.any(|node| node.is_alive() && !is_linked(node)) || !replica_cuts(replicas).is_empty()
 }
 
 /// Gives each node of `status` the best that any replica has heard of it, so that no node is blamed for one gateway's link.
@@ -74,7 +75,7 @@ pub(super) fn merge_nodes(status: &mut Status, replicas: &[Replica]) {
     for seen in replicas.iter().flat_map(Replica::views).flat_map(|view| &view.nodes) {
         let Some(node) = nodes.get_mut(&(seen.name.clone(), seen.epoch)) else { continue };
         if is_silent(node) && !is_silent(seen) {
-            node.blocks = seen.blocks.clone();
+            node.blocks = seen.blocks;
         }
         node.last_heard_ms = node.last_heard_ms.into_iter().chain(seen.last_heard_ms).min();
         node.usable |= seen.usable && seen.state == node.state;

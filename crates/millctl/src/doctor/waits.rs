@@ -1,9 +1,8 @@
-//! Requests that wait at the gateways, and what for. Releases up to 0.8.0 do not report them.
+//! Requests that wait at the gateways, and what for.
 
 use std::collections::BTreeMap;
 
-use serde::Deserialize;
-use serde_json::Value;
+use millrace_admin::members::Member;
 
 use super::checks::{Check, Verdict};
 use crate::requests::wait_in_words;
@@ -11,18 +10,10 @@ use crate::requests::wait_in_words;
 /// A shorter wait is normal in a busy cluster.
 const LONG_WAIT_US: u64 = 30_000_000;
 
-#[derive(Deserialize)]
-struct Wait {
-    model: String,
-    reason: String,
-    requests: u64,
-    oldest_us: u64,
-}
-
 /// One check for each model and reason. Session admission has a check of its own.
-pub(super) fn checks(members: &[Value]) -> Vec<Check> {
+pub(super) fn checks(members: &[Member]) -> Vec<Check> {
     let mut sums: BTreeMap<(String, String), (u64, u64)> = BTreeMap::new();
-    for wait in members.iter().flat_map(|member| Vec::<Wait>::deserialize(&member["waits"]).unwrap_or_default()) {
+    for wait in members.iter().flat_map(|member| member.health.waits.clone()) {
         let (requests, oldest_us) = sums.entry((wait.model, wait.reason)).or_default();
         *requests += wait.requests;
         *oldest_us = wait.oldest_us.max(*oldest_us);
@@ -51,7 +42,7 @@ fn cure(reason: &str) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{from_value, json};
 
     use super::*;
 
@@ -61,9 +52,11 @@ mod tests {
         let members = [
             json!({"waits": [wait("kv_blocks", 2, 41), wait("session_admission", 9, 200)]}),
             json!({"waits": [wait("kv_blocks", 1, 3), wait("prefill", 1, 2)]}),
-            json!({"name": "of an older release"}),
+            json!({"name": "unreachable"}),
         ];
-        let found = Vec::from_iter(checks(&members).into_iter().map(|check| (check.verdict, check.detail)));
+        let found = Vec::from_iter(
+            checks(&members.map(|member| from_value(member).unwrap())).into_iter().map(|check| (check.verdict, check.detail)),
+        );
         let expected = [
             (Verdict::Warn, "m: 3 requests wait for KV blocks, the oldest for 41 s".to_owned()),
             (Verdict::Ok, "m: 1 request waits for prefill time, the oldest for 2 s".to_owned()),

@@ -9,10 +9,10 @@ use millrace_api::options::ApiArgs;
 use millrace_api::server::ServerArgs;
 use millrace_checkpoint::HfOverrides;
 use millrace_checkpoint::hub::Requirements;
-use millrace_core::layout::{Dtype, KvCacheDtype};
-use millrace_core::message::Role;
-use millrace_net::flags::{ChatTemplateSource, ModelFlags};
 use millrace_options::FromNode;
+use millrace_options::flags::{ChatTemplateSource, ModelFlags};
+use millrace_types::layout::{Dtype, KvDtype};
+use millrace_types::message::Role;
 
 use super::hosts::HostArgs;
 use super::join;
@@ -43,7 +43,7 @@ pub struct UpArgs {
     #[arg(from_node = "dtype")]
     pub dtype: Dtype,
     #[arg(from_node_with_env = "kv-dtype")]
-    pub kv_dtype: Option<KvCacheDtype>,
+    pub kv_dtype: Option<KvDtype>,
     #[arg(from_node = "block-tokens", long = "block-size", alias = None, alias = "block-tokens")]
     pub block_size: u16,
     /// Jinja chat template in place of the model's: a file, or the template itself
@@ -98,7 +98,7 @@ pub struct UpArgs {
     #[arg(long, help_heading = "Cluster")]
     pub serve_late: bool,
     /// Cap on the mean rate of KV from one zone to another, in gigabits a second; 0 keeps KV in its zone [default: no cap]
-    #[arg(long = "max-cross-zone-gbps", value_name = "GBPS", value_parser = millrace_net::args::parse_gbps, help_heading = "Cluster")]
+    #[arg(long = "max-cross-zone-gbps", value_name = "GBPS", value_parser = millrace_options::parsers::parse_gbps, help_heading = "Cluster")]
     pub cross_zone_bytes_per_s: Option<u64>,
     /// Let other machines join at this address of this machine, and print the command for them. Takes TCP port PORT, and a UDP port for
     /// each coordinator from PORT on [default port: 7400]

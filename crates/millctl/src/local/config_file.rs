@@ -7,7 +7,7 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::error::ErrorKind;
 use clap::{Command, CommandFactory};
 use millrace_files::escape::terminal_lines;
-use millrace_net::flags::{is_known, is_switch, try_parse_from};
+use millrace_options::flags::{is_known, is_switch, try_parse_from};
 use serde_json::{Map, Value};
 
 use crate::Cli;

@@ -1,6 +1,7 @@
 //! Divides the machine's cores and NUMA nodes among the nodes that a launcher starts.
 
-use millrace_options::placement::{BindFlags, Topology};
+use millrace_host::topology::Topology;
+use millrace_options::placement::BindFlags;
 
 /// A node to be started.
 #[derive(Clone, Copy, Debug)]
@@ -80,7 +81,7 @@ fn cpu_nodes(topology: &Topology, settings: &Settings<'_>, nodes: &[Demand]) -> 
 
 #[cfg(test)]
 mod tests {
-    use millrace_options::placement::IdList;
+    use millrace_host::topology::IdList;
 
     use super::*;
 

@@ -1,7 +1,7 @@
 //! The running processes of a machine. One more may come, or one may go, while the others run.
 
 use anyhow::{Context, Result};
-use millrace_core::message::Role;
+use millrace_types::message::Role;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;

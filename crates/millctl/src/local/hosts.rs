@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use clap::Args;
-use millrace_core::message::Role;
 use millrace_net::pki::Identity;
 use millrace_options::HostFlags;
+use millrace_types::message::Role;
 
 use super::model::Settings;
 use super::process::Spec;

@@ -17,10 +17,10 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use clap::Args;
 use millrace_checkpoint::hub::ModelId;
-use millrace_core::message::Role;
 use millrace_net::pki::enroll::OwnKey;
-use millrace_net::telemetry::tell;
 use millrace_options::CLUSTER_MODEL;
+use millrace_telemetry::tell;
+use millrace_types::message::Role;
 use serde::{Deserialize, Serialize};
 
 use self::token::Token;
@@ -36,9 +36,9 @@ use super::{announce, binaries, orphans, place, state_dir, watch_for_stop};
 use crate::cluster_file::{load, save};
 use crate::dir_lock::DirLock;
 use crate::exit::Exit;
-use crate::front::{http_client, readiness_text};
 use crate::host::Host;
 use crate::running;
+use millrace_proxy::{http_client, readiness_text};
 
 const DEFAULT_PORT: u16 = 7400;
 /// Children do not inherit it.

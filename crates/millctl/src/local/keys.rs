@@ -7,8 +7,7 @@ use std::str::FromStr;
 
 use anyhow::{Context, Result};
 use clap::Args;
-use millrace_api::auth::API_KEY_BYTES_MAX;
-use millrace_api::key_file::KeyFile;
+use millrace_api::key_file::{API_KEY_BYTES_MAX, KeyFile};
 
 use super::node_args::flag;
 use crate::exit::Exit;
@@ -81,7 +80,7 @@ impl KeyArgs {
         }
         for (flag, path) in [("--api-key-file", &self.api_key_file), ("--admin-key-file", &self.admin_key_file)] {
             if let Some(path) = path {
-                KeyFile::load_as(flag, path).await?;
+                KeyFile::load(flag, path).await?;
             }
         }
         Ok(())

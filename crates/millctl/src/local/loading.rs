@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use bytesize::ByteSize;
-use millrace_core::message::Role;
+use millrace_types::message::Role;
 
 use super::logs::log_tail;
 use super::{Say, State};

@@ -1,7 +1,7 @@
 //! `millctl local up` and `millctl serve`: a whole cluster on one machine, in the foreground, which others may `join`.
 //!
 //! `args` is the command line, `place` the cluster's directory, and `specs` the command lines of its processes. `crew` and `process` keep
-//! those running, `watcher` knows how they are, and `crate::front` is the failover proxy before them. Here they are put together and, in
+//! those running, `watcher` knows how they are, and `millrace_proxy` is the failover proxy before them. Here they are put together and, in
 //! the reverse order, taken apart.
 
 mod args;
@@ -14,6 +14,7 @@ mod forwarded;
 mod hosts;
 pub mod join;
 mod keys;
+mod legacy;
 mod loading;
 mod logs;
 mod model;
@@ -39,12 +40,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use millrace_api::probes::HealthServer;
 use millrace_api::server::Server;
 use millrace_checkpoint::hub::ModelId;
-use millrace_core::message::Role;
 use millrace_net::shutdown::Shutdown;
-use millrace_net::telemetry::{otlp, tell};
+use millrace_probes::HealthServer;
+use millrace_telemetry::{otlp, tell};
+use millrace_types::message::Role;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -70,8 +71,8 @@ use self::watcher::{Watcher, missing};
 use super::api_address::{ApiAddress, browsable};
 use super::cluster_file::ClusterFile;
 use super::exit::Exit;
-use super::front;
 use super::running;
+use millrace_proxy as front;
 
 /// When all processes have run for this long and the cluster is not ready, the user is told why.
 const STALL_MAX: Duration = Duration::from_secs(5);

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 use millrace_checkpoint::hub::{Files, Hub, HubError, HubErrorKind, ModelId, Requirements};
 use millrace_checkpoint::{Checkpoint, WeightFiles, explain_missing};
-use millrace_core::message::Role;
-use millrace_net::flags::ModelLen;
+use millrace_options::flags::ModelLen;
+use millrace_types::message::Role;
 use serde::{Deserialize, Serialize};
 
 use super::UpArgs;

@@ -5,8 +5,8 @@ use std::str::FromStr;
 
 use anyhow::Result;
 use millrace_checkpoint::hub::ModelId;
-use millrace_core::cluster::NAME_BYTES_MAX;
-use millrace_net::flags::{ChatTemplateSource, ModelFlags, ModelLen};
+use millrace_options::flags::{ChatTemplateSource, ModelFlags, ModelLen};
+use millrace_types::limits::NAME_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 
 use super::UpArgs;
@@ -63,8 +63,7 @@ impl FromStr for ModelArg {
 impl ModelArg {
     /// The command line that would serve this model alone.
     fn alone(&self, first: &UpArgs) -> Result<UpArgs> {
-        let mut served = ModelFlags::default();
-        served.max_model_len = first.keeps_state.then_some(ModelLen::Auto);
+        let served = ModelFlags { max_model_len: first.keeps_state.then_some(ModelLen::Auto), ..Default::default() };
         let mut args = UpArgs {
             model: self.path.clone(),
             model_name: Some(self.name.clone()),
@@ -130,7 +129,7 @@ fn set_option(args: &mut UpArgs, key: &str, value: &str) -> Result<(), String> {
     match key {
         "dtype" => args.dtype = parse(value)?,
         "kv-dtype" => args.kv_dtype = Some(parse(value)?),
-        "block-tokens" => args.block_size = millrace_net::args::parse_block_tokens(value)?,
+        "block-tokens" => args.block_size = millrace_options::parsers::parse_block_tokens(value)?,
         "max-model-len" => args.served.max_model_len = Some(parse(value)?),
         "chat-template" => args.chat_template = Some(parse::<ChatTemplateSource>(value)?),
         _ => return Err("expected dtype, kv-dtype, block-tokens, max-model-len or chat-template".into()),

@@ -10,10 +10,11 @@ use millrace_checkpoint::hub::Requirements;
 use millrace_checkpoint::lora::LoraModule;
 use millrace_checkpoint::spec::Parallel;
 use millrace_checkpoint::{Checkpoint, WeightFiles};
-use millrace_core::message::Role;
-use millrace_net::telemetry::tell;
-use millrace_options::placement::{self, BindFlags, Topology};
+use millrace_host::topology::Topology;
+use millrace_options::placement::{self, BindFlags};
 use millrace_options::{FromNode, SpeculativeConfig, SpeculativeMethod};
+use millrace_telemetry::tell;
+use millrace_types::message::Role;
 use serde_json::json;
 
 use super::cores::{self, Demand};
@@ -145,8 +146,7 @@ impl NodeArgs {
             let (tensor, pipeline) = (self.tensor_parallel_size.of(kind), self.pipeline_parallel_size.of(kind));
             Parallel::new(tensor.into(), pipeline.into(), self.forwarded.expert_parallel).with_data(self.data_ranks(kind).into())
         };
-        let mut requirements = Requirements::default();
-        requirements.parallel = kinds.iter().map(parallel).collect();
+        let mut requirements = Requirements { parallel: kinds.iter().map(parallel).collect(), ..Default::default() };
         // Loading as q8_0 halves bf16 weights.
         let is_smaller =
             self.given("weights").or_else(|| std::env::var("MILLRACE_WEIGHTS").ok()).is_some_and(|format| format == "q8_0");

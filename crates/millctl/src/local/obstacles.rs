@@ -1,6 +1,6 @@
 //! Why a cluster whose processes have loaded is not ready, and the command that mends it.
 
-use millrace_core::message::Role;
+use millrace_types::message::Role;
 
 use super::{State, View};
 

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use millrace_net::telemetry::tell;
+use millrace_telemetry::tell;
 
 use super::stop_time;
 use crate::dir_lock::DirLock;

@@ -11,9 +11,9 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use anyhow::{Context, Result};
-use millrace_core::message::Role;
 use millrace_net::pki::{Authority, Leaf};
-use millrace_net::telemetry::tell;
+use millrace_telemetry::tell;
+use millrace_types::message::Role;
 
 use super::port_guard::{Guard, History};
 use super::{UpArgs, keys, names, orphans, state_dir};

@@ -11,17 +11,17 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use millrace_net::telemetry::tell;
+use millrace_telemetry::tell;
 use serde::{Deserialize, Serialize};
 
-use super::UpArgs;
+use super::{UpArgs, legacy};
 use crate::cluster_file::ClusterFile;
 use crate::exit::Exit;
 use crate::host::Host;
 use crate::{dir_lock, running};
 
 /// The file in a state directory that holds the API's port while `auth.required` is set.
-const AUTH_MARK: &str = "auth-required";
+pub(super) const AUTH_MARK: &str = "auth-required";
 const OPEN_HINT: &str = "to serve without keys on purpose, add --allow-unauthenticated";
 
 /// The last server at one address of one host.
@@ -103,24 +103,17 @@ impl History {
             if record.host != host {
                 history.ignores.insert(path);
             } else {
-                history.ignores.extend(record.ignores.into_iter().filter(|path| path.ends_with(AUTH_MARK)));
+                history.ignores.extend(record.ignores.into_iter().filter(|path| legacy::is_mark(path)));
                 history.replaced.push(path);
             }
         }
-        history.read_marks(port);
-        history
-    }
 
-    /// Release 0.4.0 wrote no record, only the mark in its directory.
-    fn read_marks(&mut self, port: u16) {
-        for dir in running::own_dirs() {
-            if marked_port(&dir) != Some(port) || Host::last_in(&dir).is_some() {
-                continue;
-            }
-            if self.ignores.insert(dir.join(AUTH_MARK)) {
-                self.guard.get_or_insert(Guard { port, host: None, dir: Some(dir) });
+        for legacy::GuardedPort { dir, mark } in legacy::guards_of(port) {
+            if history.ignores.insert(mark) {
+                history.guard.get_or_insert(Guard { port, host: None, dir: Some(dir) });
             }
         }
+        history
     }
 
     /// Refuses a start in `dir` that would open the port. Returns the guard if only the `auth.required` of `dir` satisfies it; the caller
@@ -237,10 +230,6 @@ pub fn requires_keys(dir: &Path) -> bool {
     dir.join(AUTH_MARK).exists()
 }
 
-fn marked_port(dir: &Path) -> Option<u16> {
-    fs::read_to_string(dir.join(AUTH_MARK)).ok()?.trim().parse().ok()
-}
-
 /// Records a change of `auth.required` in the cluster that runs in `dir`.
 pub fn record_setting(dir: &Path, address: SocketAddr, is_required: bool) -> Result<()> {
     let dir = dir.canonicalize().with_context(|| dir.display().to_string())?;
@@ -268,7 +257,7 @@ pub fn ports_guarded_by(dir: &Path) -> BTreeSet<u16> {
     let dir = dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
     let records = record_paths("").into_iter().filter_map(|path| load(&path));
     let guarded = records.filter(|record| record.dir == dir && record.is_guarded());
-    guarded.map(|record| record.address.port()).chain(marked_port(&dir).filter(|_| Host::last_in(&dir).is_none())).collect()
+    guarded.map(|record| record.address.port()).chain(legacy::port_guarded_by(&dir)).collect()
 }
 
 /// Removes the records of the servers that ran in `dir`, which is canonical.

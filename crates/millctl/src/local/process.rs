@@ -8,8 +8,8 @@ use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use millrace_core::message::Role;
 use millrace_net::shutdown::STOP_NOTICE;
+use millrace_types::message::Role;
 use serde::Deserialize;
 use std::net::SocketAddr;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};

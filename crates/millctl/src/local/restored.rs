@@ -9,20 +9,27 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use bytesize::ByteSize;
+use millrace_admin::Request;
+use millrace_admin::adapters::{Adapter, AdapterList, AdapterRemoved, AdapterRequest, Origin};
+use millrace_admin::cache::CacheRequest;
+use millrace_admin::config::{ConfigRequest, Settings};
+use millrace_admin::models::WeightsState;
+use millrace_admin::pins::{Pin, PinList};
+use millrace_admin::status::Status;
+use millrace_admin::tenants::{TenantList, TenantRequest};
 use millrace_checkpoint::lora::LoraAdapter;
 use millrace_checkpoint::{Checkpoint, HfOverrides, WeightFiles};
 use millrace_files::escape::shell;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 
-use super::{Place, UpArgs, View};
+use super::{Place, UpArgs, View, legacy};
 use crate::ask::Asker;
 use crate::cluster_file::{ClusterFile, load, save};
 use crate::state::size_bytes;
-use crate::table::{list, text};
+use crate::table::or_dash;
 
 const FILE: &str = "model.json";
-const VERSION: u32 = 1;
+pub(super) const VERSION: u32 = 1;
 /// Every cluster has this tenant.
 const DEFAULT_TENANT: &str = "default";
 /// Names of one kind that the line lists.
@@ -30,11 +37,14 @@ const NAMES_MAX: usize = 6;
 
 /// The model that was last served from a directory.
 #[derive(Serialize, Deserialize)]
-struct LastModel {
-    version: u32,
-    fingerprint: String,
+pub(super) struct LastModel {
+    pub version: u32,
+    pub fingerprint: String,
     /// The fingerprints for which earlier pins were made, by pin id. The Raft log has only their block hashes.
-    pins: BTreeMap<String, String>,
+    pub pins: BTreeMap<String, String>,
+    /// The directory has no record of it, so other weights may have lain at the same path.
+    #[serde(skip)]
+    pub is_guessed: bool,
 }
 
 /// A start that has yet to report what it restored.
@@ -70,48 +80,41 @@ impl Restored {
     }
 
     async fn settle_with(&self, asker: &mut Asker, view: &View) -> Result<Vec<String>> {
-        let status = asker.ask(&json!({"q": "status"})).await?;
-        let model = &status["models"][0];
-        let fingerprint = text(&model["fingerprint"]);
+        let status: Status = asker.ask(&Request::Status).await?;
+        let model = status.models.first().cloned().unwrap_or_default();
+        let fingerprint = or_dash(model.fingerprint);
         let path = self.dir.join(FILE);
         let Some(former_model) = &self.former_model else {
-            save(&path, &LastModel { version: VERSION, fingerprint, pins: BTreeMap::new() })?;
+            save(&path, &LastModel { version: VERSION, fingerprint, pins: BTreeMap::new(), is_guessed: false })?;
             return Ok(Vec::new());
         };
-        let last: Option<LastModel> = load(&path, VERSION).ok();
-        let is_other_model = last.as_ref().map_or(*former_model != self.file.model, |last| last.fingerprint != fingerprint);
+        let last = load(&path, VERSION).unwrap_or_else(|_| legacy::last_model(former_model, &self.file.model, &fingerprint));
+        let is_other_model = last.fingerprint != fingerprint;
         let mut notes = Vec::new();
 
-        for loaded in list(&status["models"]).iter().flat_map(|model| list(&model["loaded_weights"])) {
-            let own = self.file.nodes.iter().find(|node| list(&loaded["nodes"]).iter().any(|name| *name == *node.name));
-            if let Some(node) = own.filter(|_| loaded["state"] == "standby") {
+        for loaded in status.models.iter().flat_map(|model| &model.loaded_weights) {
+            let own = self.file.nodes.iter().find(|node| loaded.nodes.contains(&node.name));
+            if let Some(node) = own.filter(|_| loaded.state == WeightsState::Standby) {
                 let command = format!("millctl model switch {} {}", node.name, self.selector);
-                notes
-                    .push(format!("{} is switched to another machine's weights; `{command}` serves these", text(&loaded["model"])));
+                notes.push(format!("{} is switched to another machine's weights; `{command}` serves these", loaded.model));
             }
         }
 
-        let tenants = asker.ask(&json!({"q": "tenants", "op": "list"})).await?;
-        let tenants = list(&tenants["tenants"]).iter().map(|tenant| text(&tenant["name"])).filter(|name| name != DEFAULT_TENANT);
+        let tenants: TenantList = asker.ask(&Request::Tenants(TenantRequest::List)).await?;
+        let tenants = tenants.tenants.iter().map(|tenant| tenant.name.clone()).filter(|name| name != DEFAULT_TENANT);
 
-        let settings = asker.ask(&json!({"q": "config", "op": "get"})).await?;
-        let changed = list(&settings["settings"]).iter().filter(|setting| setting["value"] != setting["default"]);
-        let settings: Vec<String> =
-            changed.map(|setting| format!("{}={}", text(&setting["key"]), text(&setting["value"]))).collect();
+        let settings: Settings = asker.ask(&Request::Config(ConfigRequest::Get { key: None })).await?;
+        let changed = settings.settings.iter().filter(|setting| setting.value != setting.default);
+        let settings: Vec<String> = changed.map(|setting| format!("{}={}", setting.key, setting.value)).collect();
         if is_other_model && let Some(slo) = names("the SLO", settings.iter().filter(|pair| pair.starts_with("slo.")).cloned()) {
             notes.push(format!("{slo} was set for another model; `millctl config set KEY= {}` resets a setting", self.selector));
         }
 
-        let pins = asker.ask(&json!({"q": "cache", "op": "pins"})).await?;
+        let pins: PinList = asker.ask(&Request::Cache(CacheRequest::Pins { model: None })).await?;
         let mut made_for = BTreeMap::new();
-        for pin in list(&pins["pins"]) {
-            let id = text(&pin["pin"]);
-            let origin = match &last {
-                Some(last) => last.pins.get(&id).unwrap_or(&last.fingerprint).clone(),
-                // Release 0.4.0 recorded no fingerprint.
-                None if is_other_model => String::new(),
-                None => fingerprint.clone(),
-            };
+        for pin in &pins.pins {
+            let id = pin.pin.to_string();
+            let origin = last.pins.get(&id).unwrap_or(&last.fingerprint).clone();
             made_for.insert(id, origin);
         }
         let idle = made_for.iter().filter(|(_, origin)| **origin != fingerprint).map(|(id, _)| id.clone());
@@ -121,18 +124,19 @@ impl Restored {
         }
 
         let mut adapters = Vec::new();
-        let listed = asker.ask(&json!({"q": "lora", "op": "list"})).await?;
-        for adapter in list(&listed["adapters"]).iter().filter(|adapter| adapter["origin"] == "millctl") {
-            let name = text(&adapter["name"]);
-            if list(&status["models"]).iter().all(|model| adapter["model"] != model["name"]) {
-                adapters.push(format!("{name} (unused: for the model {})", text(&adapter["model"])));
-            } else if (is_other_model || last.is_none())
-                && adapter["model"] == model["name"]
+        let listed: AdapterList = asker.ask(&Request::Lora(AdapterRequest::List { tenant: None })).await?;
+        for adapter in listed.adapters.iter().filter(|adapter| adapter.origin == Some(Origin::Millctl)) {
+            let name = adapter.name.clone();
+            if status.models.iter().all(|model| adapter.model != model.name) {
+                adapters.push(format!("{name} (unused: for the model {})", adapter.model));
+            } else if (is_other_model || last.is_guessed)
+                && adapter.model == model.name
                 && let Some(reason) = self.misfit(adapter).await
             {
-                asker.ask(&json!({"q": "lora", "op": "remove", "name": name, "tenant": adapter["tenant"]})).await?;
-                let tenant = adapter["tenant"].as_str().map(|tenant| format!(" --tenant {tenant}")).unwrap_or_default();
-                let command = format!("millctl lora add {} {}{tenant}", shell(&name), shell(text(&adapter["source"])));
+                let removal = AdapterRequest::Remove { name: name.clone(), tenant: adapter.tenant.clone() };
+                asker.ask::<AdapterRemoved>(&Request::Lora(removal)).await?;
+                let tenant = adapter.tenant.as_ref().map(|tenant| format!(" --tenant {tenant}")).unwrap_or_default();
+                let command = format!("millctl lora add {} {}{tenant}", shell(&name), shell(&adapter.source));
                 notes.push(format!("removed the adapter {name}, which does not fit this model ({reason}); it was `{command}`"));
             } else {
                 adapters.push(name);
@@ -142,7 +146,7 @@ impl Restored {
         let parts = [
             names("tenants", tenants),
             names("settings", settings),
-            names("pins", list(&pins["pins"]).iter().map(pin_name)),
+            names("pins", pins.pins.iter().map(pin_name)),
             names("adapters", adapters),
             names("cordons", view.cordoned.clone()),
             names("revoked nodes", view.revoked.clone()),
@@ -152,13 +156,13 @@ impl Restored {
         let parts: Vec<String> = parts.into_iter().flatten().collect();
         let summary = if parts.is_empty() { "no tenants, settings, pins, adapters or cordons".into() } else { parts.join("; ") };
         let origin = if is_other_model { " from a server with another model" } else { "" };
-        save(&path, &LastModel { version: VERSION, fingerprint, pins: made_for })?;
+        save(&path, &LastModel { version: VERSION, fingerprint, pins: made_for, is_guessed: false })?;
         Ok([format!("restored{origin}: {summary}")].into_iter().chain(notes.iter().map(|note| format!("note: {note}"))).collect())
     }
 
     /// Why an adapter cannot be applied to the model. One whose files are missing is kept, because they may come back.
-    async fn misfit(&self, adapter: &Value) -> Option<String> {
-        let source = text(&adapter["source"]);
+    async fn misfit(&self, adapter: &Adapter) -> Option<String> {
+        let source = adapter.source.clone();
         let model = self.file.model.clone();
         let overrides = self.overrides.clone();
         let check = move || {
@@ -178,11 +182,8 @@ impl Restored {
     }
 }
 
-fn pin_name(pin: &Value) -> String {
-    match pin["label"].as_str().filter(|label| !label.is_empty()) {
-        Some(label) => format!("{} ({})", text(&pin["pin"]), label.escape_debug()),
-        None => text(&pin["pin"]),
-    }
+fn pin_name(Pin { pin, label, .. }: &Pin) -> String {
+    if label.is_empty() { pin.to_string() } else { format!("{pin} ({})", label.escape_debug()) }
 }
 
 /// `KIND a, b and 3 more`; `None` without names.

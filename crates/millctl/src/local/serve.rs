@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use clap::builder::ArgPredicate;
 use clap::{Arg, Args};
 use millrace_checkpoint::hub::ModelId;
-use millrace_core::cluster::NAME_BYTES_MAX;
-use millrace_net::flags::ModelLen;
+use millrace_options::flags::ModelLen;
+use millrace_types::limits::NAME_BYTES_MAX;
 
 use super::UpArgs;
 

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
-use millrace_core::message::Role;
+use millrace_types::message::Role;
 
 use super::model::Settings;
 use super::node_args::flag;

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use millrace_net::telemetry::tell;
+use millrace_telemetry::tell;
 
 use super::{UpArgs, stop_time};
 use crate::cluster_file::ClusterFile;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use millrace_core::node::DRAIN_MAX_US;
+use millrace_types::limits::DRAIN_MAX_US;
 
 use crate::cluster_file::ClusterFile;
 
@@ -43,7 +43,7 @@ mod tests {
     use std::process::{Command, Stdio};
 
     use clap::Parser;
-    use millrace_core::message::Role;
+    use millrace_types::message::Role;
 
     use super::*;
     use crate::local::UpArgs;

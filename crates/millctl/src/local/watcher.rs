@@ -7,11 +7,14 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::Result;
-use millrace_core::message::Role;
+use millrace_admin::Request;
+use millrace_admin::members::Member;
+use millrace_admin::models::WeightsState;
+use millrace_admin::nodes::{Node, NodeState};
+use millrace_admin::status::Status;
 use millrace_net::shutdown::Shutdown;
-use millrace_net::telemetry::tell;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use millrace_telemetry::tell;
+use millrace_types::message::Role;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -20,11 +23,8 @@ use super::process::Order;
 use super::specs::Specs;
 use super::{Place, State, port_guard};
 use crate::ask::Asker;
-use crate::cluster::{Member, Status};
 use crate::cluster_file::CoordinatorEntry;
-use crate::front::Gateway;
-use crate::status::Node;
-use crate::table::{list, text};
+use millrace_proxy::Gateway;
 
 /// Time between two looks while something is missing.
 const LOOK_SOON: Duration = Duration::from_millis(150);
@@ -69,34 +69,33 @@ pub struct View {
 }
 
 impl View {
-    fn of(answer: &Value) -> Self {
-        let status = Status::deserialize(answer).unwrap_or_default();
-        let is_unsettled = |node: &Value| node["state"] == "up" && !list(&node["unusable_at"]).is_empty();
-        let lacks_a_rank = |node: &Value| {
-            let ranks = crate::nodes::group(&answer["nodes"], node);
-            let is_there = |rank: &&&Value| !is_unsettled(rank) && (rank["usable"] == true || rank["state"] == "cordoned");
-            node["data_parallel"]["size"].as_u64().is_some_and(|size| (ranks.iter().filter(is_there).count() as u64) < size)
+    fn of(status: &Status) -> Self {
+        let is_unsettled = |node: &Node| node.state == NodeState::Up && !node.unusable_at.is_empty();
+        let lacks_a_rank = |node: &Node| {
+            let is_there = |rank: &&Node| !is_unsettled(rank) && (rank.usable || rank.state == NodeState::Cordoned);
+            let ranks = node.group(&status.nodes).into_iter().filter(is_there).count();
+            node.data_parallel.as_ref().is_some_and(|group| ranks < usize::from(group.size))
         };
-        let unsettled = list(&answer["nodes"]).iter().filter(|node| is_unsettled(node) || lacks_a_rank(node));
-        let revoked = list(&answer["nodes"]).iter().filter(|node| node["revoked"] == true);
-        let ready = status.members.iter().filter(|member| member.reachable && member.not_ready.is_none());
+        let unsettled = status.nodes.iter().filter(|node| is_unsettled(node) || lacks_a_rank(node));
+        let revoked = status.nodes.iter().filter(|node| node.revoked);
+        let ready = status.members.iter().filter(|member| member.reachable && member.health.not_ready.is_none());
         // A member added as `localhost:PORT` is started here like one at a loopback address.
         let seen = |member: &Member| {
             let address = member.address.as_ref()?.replace("localhost:", "127.0.0.1:").parse().ok()?;
             Some(CoordinatorEntry::new(member.id, member.name.clone(), address))
         };
         // A cordon outlasts a restart of the cluster, and the node has joined all the same.
-        let is_cordoned = |node: &Node| node.state == "cordoned" || node.state == "draining";
+        let is_cordoned = |node: &Node| matches!(node.state, NodeState::Cordoned | NodeState::Draining);
         let joined = status.nodes.iter().filter(|node| node.usable || is_cordoned(node));
         // A replica that still replays its log has old settings.
-        let has_caught_up = |member: &Value| member["not_ready"].is_null() || member["not_ready"] == NO_USABLE_NODE;
-        let current = list(&answer["members"]).iter().filter(|member| status.quorum && has_caught_up(member));
+        let has_caught_up = |member: &Member| member.health.not_ready.as_ref().is_none_or(|reason| reason == NO_USABLE_NODE);
+        let current = status.members.iter().filter(|member| status.quorum && member.reachable && has_caught_up(member));
         let vouched = status.members.iter().filter(|_| status.quorum && !status.stale);
-        let up: Vec<&Value> = list(&answer["nodes"]).iter().filter(|node| node["state"] == "up").collect();
-        let loaded = list(&answer["models"]).iter().map(|model| list(&model["loaded_weights"]));
-        let unserved = loaded.filter(|loaded| loaded.iter().all(|weights| weights["state"] == "standby")).flatten();
+        let up = Vec::from_iter(status.nodes.iter().filter(|node| node.state == NodeState::Up));
+        let loaded = status.models.iter().map(|model| &model.loaded_weights);
+        let unserved = loaded.filter(|loaded| loaded.iter().all(|weights| weights.state == WeightsState::Standby)).flatten();
         Self {
-            stranded: unserved.flat_map(|weights| list(&weights["nodes"])).map(text).collect(),
+            stranded: unserved.flat_map(|weights| weights.nodes.clone()).collect(),
             warnings: crate::doctor::gpu_warnings(&up),
             leader: status.leader.clone().filter(|_| status.quorum),
             term: status.members.iter().filter_map(|member| member.term).max().unwrap_or_default(),
@@ -104,12 +103,12 @@ impl View {
             nodes: joined.map(|node| (node.name.clone(), node.pid)).collect(),
             // One that cannot be read makes the others no fewer: nobody is taken for gone then.
             members: vouched.map(seen).collect::<Option<_>>().unwrap_or_default(),
-            auth_required: current.filter_map(|member| member["auth_required"].as_bool()).max(),
-            not_ready: status.members.iter().find_map(|member| member.not_ready.clone()),
+            auth_required: current.map(|member| member.health.auth_required).max(),
+            not_ready: status.members.iter().find_map(|member| member.health.not_ready.clone()),
             cordoned: status.nodes.iter().filter(|node| is_cordoned(node)).map(|node| node.name.clone()).collect(),
             known: status.nodes.iter().map(|node| node.name.clone()).collect(),
-            revoked: revoked.map(|node| text(&node["name"])).collect(),
-            unsettled: unsettled.map(|node| text(&node["name"])).collect(),
+            revoked: revoked.map(|node| node.name.clone()).collect(),
+            unsettled: unsettled.map(|node| node.name.clone()).collect(),
         }
     }
 
@@ -293,16 +292,18 @@ async fn look(asker: &mut Asker, states: &[State]) -> View {
     if !states.iter().any(|state| state.kind == Role::Coordinator && state.serves) {
         return View::default();
     }
-    let status = timeout(ANSWER_WAIT_MAX, asker.ask(&json!({"q": "status"}))).await;
+    let status = timeout(ANSWER_WAIT_MAX, asker.ask(&Request::Status)).await;
     View::of(&status.ok().and_then(Result::ok).unwrap_or_default())
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, from_value, json};
+
     use super::*;
 
     fn view(status: Value) -> View {
-        View::of(&status)
+        View::of(&from_value(status).unwrap())
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use millrace_checkpoint::ModelSpec;
 use millrace_checkpoint::spec::{BlockBytes, Cache};
-use millrace_core::layout::KvLayout;
+use millrace_types::layout::KvLayout;
 use serde_json::{Value, json};
 
 use crate::table::Page;

@@ -10,10 +10,10 @@ use clap::Args;
 use millrace_checkpoint::gpu::{self, DRIVER_BYTES, Fit, Footprint, GpuWeights, Kernels, Target, TowerNeeds};
 use millrace_checkpoint::spec::Parallel;
 use millrace_checkpoint::{Checkpoint, ModelSpec};
-use millrace_core::device::DeviceMemory;
-use millrace_core::layout::{Dtype, KvDtype, KvLayout};
 use millrace_options::defaults::{GPU_MEMORY_UTILIZATION, gpu_step};
 use millrace_options::{FromNode, StepFlags};
+use millrace_types::device::DeviceMemory;
+use millrace_types::layout::{Dtype, KvDtype, KvLayout};
 use serde_json::{Value, json};
 
 use crate::table::{Column, Page, cell, column, list, text, yes_no};
@@ -116,7 +116,7 @@ impl LayoutArgs {
     /// `null` without `--device`. `context_tokens` stands for a node's `--max-model-len`.
     pub(super) fn describe(&self, checkpoint: &Checkpoint, layout: KvLayout, context_tokens: Option<u32>) -> Result<Value> {
         let Some(Gpu { name, bytes, usable_bytes, capability }) = &self.device else { return Ok(Value::Null) };
-        if layout.cache_dtype() == KvDtype::Int8.into() {
+        if layout.dtype == KvDtype::Int8 {
             bail!("a GPU does not keep int8 KV; use --kv-dtype bf16, fp8 or f32 with --device");
         }
         let dtype = if layout.dtype == KvDtype::F32 { Dtype::F32 } else { Dtype::Bf16 };

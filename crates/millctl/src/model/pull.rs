@@ -52,8 +52,7 @@ pub fn run(args: &PullArgs) -> Result<()> {
     let mut hub = download::hub();
     hub.endpoint.clone_from(&args.endpoint);
     hub.token = args.token.clone().or(hub.token);
-    let mut requirements = Requirements::default();
-    requirements.overrides = args.hf_overrides.clone().unwrap_or_default();
+    let requirements = Requirements { overrides: args.hf_overrides.clone().unwrap_or_default(), ..Default::default() };
     hub.requirements = (!args.no_check).then_some(requirements);
     let (name, files) = (args.source.name(), if args.no_weights { Files::NoWeights } else { Files::All });
     let (dir, commit) = match &args.dir {

@@ -2,10 +2,11 @@
 
 use anyhow::Result;
 use clap::Args;
-use serde_json::{Value, json};
+use millrace_admin::Request;
+use millrace_admin::models::Switched;
 
 use crate::output::Change;
-use crate::table::{Page, text};
+use crate::table::{Page, joined};
 
 #[derive(Args, Debug)]
 pub struct SwitchArgs {
@@ -20,15 +21,15 @@ pub struct SwitchArgs {
 }
 
 pub async fn run(args: SwitchArgs) -> Result<()> {
-    let query = json!({"q": "switch_weights", "to": args.to, "model": args.model});
-    args.change.apply(&format!("switch to the weights of {}", args.to), query, page).await
+    let plan = format!("switch to the weights of {}", args.to);
+    args.change.apply(&plan, Request::SwitchWeights { model: args.model, to: args.to }, page).await
 }
 
-fn page(answer: &Value) -> Page {
-    let [model, fingerprint, nodes] = ["model", "fingerprint", "nodes"].map(|field| text(&answer[field]));
-    let page =
-        Page::new().named("model", "model", [answer]).line(format_args!("{model} serves the weights {fingerprint}, on {nodes}"));
-    match answer["previous"].as_str().filter(|previous| *previous != fingerprint) {
+fn page(Switched { model, fingerprint, previous, nodes }: &Switched) -> Page {
+    let page = Page::new()
+        .line(format_args!("{model} serves the weights {fingerprint}, on {}", joined(nodes)))
+        .with_names("model", [model]);
+    match previous.as_ref().filter(|previous| *previous != fingerprint) {
         Some(previous) => page.line(format_args!("to go back: millctl model switch {previous}")),
         None => page,
     }

@@ -1,65 +1,34 @@
 //! The table of tenants in `millctl top`.
 
-use serde::Deserialize;
-use serde_json::{Value, json};
+use millrace_admin::tenants::TenantShare;
 
-use crate::table::{Column, Page, column, time};
+use crate::table::{Cell, Field, Page, cell, optional, time};
 
 /// The tenants that are shown. The answer has those with the most engine time first.
 const SHOWN_MAX: usize = 8;
 
-const COLUMNS: &[Column] = &[
-    column("TENANT", "name"),
-    column("WEIGHT", "weight"),
-    column("SHARE %", "share"),
-    column("RUNNING", "running"),
-    column("WAITING", "waiting"),
-    column("TTFT", "ttft_us").by(time),
-    column("HIT %", "hit"),
-    column("SLO MET %", "slo"),
-];
-
-#[derive(Deserialize)]
-struct Tenant {
-    name: String,
-    weight: u32,
-    engine_us: u64,
-    running: u64,
-    waiting: u64,
-    last_minute: LastMinute,
-}
-
-#[derive(Deserialize)]
-struct LastMinute {
-    first_tokens: u64,
-    first_token_us: u64,
-    prompt_tokens: u64,
-    cached_tokens: u64,
-    with_slo: u64,
-    met_slo: u64,
-}
-
 /// Adds the table, unless all traffic is the default tenant's and has no SLO.
-pub(super) fn add_table(page: Page, status: &Value) -> Page {
-    let tenants = Vec::<Tenant>::deserialize(&status["tenants"]).unwrap_or_default();
+pub(super) fn add_table(page: Page, tenants: &[TenantShare]) -> Page {
     if tenants.iter().all(|tenant| tenant.name == "default" && tenant.last_minute.with_slo == 0) {
         return page;
     }
 
-    let all_engine_us: u64 = tenants.iter().map(|tenant| tenant.engine_us).sum();
-    let percent = |part: u64, whole: u64| (whole > 0).then(|| format!("{:.1}", 100.0 * part as f64 / whole as f64));
-    let row = |tenant: &Tenant| {
-        let recent = &tenant.last_minute;
-        json!({
-            "name": tenant.name,
-            "weight": tenant.weight,
-            "share": percent(tenant.engine_us, all_engine_us),
-            "running": tenant.running,
-            "waiting": tenant.waiting,
-            "ttft_us": recent.first_token_us.checked_div(recent.first_tokens),
-            "hit": percent(recent.cached_tokens, recent.prompt_tokens),
-            "slo": percent(recent.met_slo, recent.with_slo),
-        })
-    };
-    page.table(COLUMNS, &Vec::from_iter(tenants.iter().take(SHOWN_MAX).map(row)))
+    let fields: &[Field<(&TenantShare, u64)>] = &[
+        Field::new("TENANT", |(tenant, _)| cell(&tenant.name)),
+        Field::new("WEIGHT", |(tenant, _)| cell(tenant.weight)),
+        Field::new("SHARE %", |(tenant, all_engine_us)| percent(tenant.engine_us, *all_engine_us)),
+        Field::new("RUNNING", |(tenant, _)| cell(tenant.running)),
+        Field::new("WAITING", |(tenant, _)| cell(tenant.waiting)),
+        Field::new("TTFT", |(tenant, _)| {
+            cell(time(tenant.last_minute.first_token_us.checked_div(tenant.last_minute.first_tokens)))
+        }),
+        Field::new("HIT %", |(tenant, _)| percent(tenant.last_minute.cached_tokens, tenant.last_minute.prompt_tokens)),
+        Field::new("SLO MET %", |(tenant, _)| percent(tenant.last_minute.met_slo, tenant.last_minute.with_slo)),
+    ];
+    let all_engine_us = tenants.iter().map(|tenant| tenant.engine_us).sum();
+    page.rows(fields, &Vec::from_iter(tenants.iter().take(SHOWN_MAX).map(|tenant| (tenant, all_engine_us))))
+}
+
+fn percent(part: u64, whole: u64) -> Cell {
+    optional((whole > 0).then(|| format!("{:.1}", 100.0 * part as f64 / whole as f64)))
 }

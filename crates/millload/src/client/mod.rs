@@ -19,9 +19,6 @@ use self::sse::{Chunk, Events, Malformed};
 use super::record::{Digest, Outcome, Record};
 use super::retry::Refusal;
 
-#[allow(deprecated)]
-pub use crate::compat::first_model;
-
 /// Limits on reading the body of an error.
 const ERROR_BYTES_MAX: usize = 16 << 10;
 const ERROR_WAIT_MAX: Duration = Duration::from_millis(100);

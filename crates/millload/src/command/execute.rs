@@ -27,8 +27,6 @@ use crate::summary::{About, summarise};
 use crate::{golden, screen};
 
 use super::local_server;
-#[allow(deprecated)]
-pub use crate::compat::execute;
 
 /// Longer than any run.
 const NEVER: Duration = Duration::from_secs(1 << 30);

@@ -2,7 +2,7 @@
 
 use millload::kind::Kind;
 use millload::plan::{Plan, Planned, Role};
-use millrace_core::message::{Breakpoint, BreakpointKind};
+use millrace_types::message::{Breakpoint, BreakpointKind};
 
 /// The class of a session's turns that ask a new question. Turns of other classes continue a tool loop.
 const QUESTION_CLASS: &str = "question";

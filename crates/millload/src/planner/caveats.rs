@@ -4,11 +4,11 @@ use std::sync::PoisonError;
 
 use anyhow::Result;
 use millload::report::text::percent;
-use millrace_core::holders::BLOCKS_MAX;
-use millrace_core::tier::TierConfig;
 use millrace_files::units::duration;
 use millrace_simulator::{Pool, Setup};
 use millrace_timing::Device;
+use millrace_types::limits::INDEX_BLOCKS_MAX;
+use millrace_types::limits::INDEX_SHARE;
 
 use super::layouts::{Search, Trial};
 use super::length::{CHANGE_MAX, Settled};
@@ -70,7 +70,7 @@ pub fn barely_passes(attained: f64, required: f64) -> bool {
 fn index(setup: &Setup) -> Option<String> {
     let nodes = setup.prefill.nodes() + setup.decode.nodes();
     let stated_blocks = (setup.host_bytes.unwrap_or(0) + setup.disk_bytes) / setup.bare_block_bytes();
-    let (share, fitting) = (setup.index_share.unwrap_or(TierConfig::INDEX_SHARE), BLOCKS_MAX as u64 / u64::from(nodes.max(1)));
+    let (share, fitting) = (setup.index_share.unwrap_or(INDEX_SHARE), INDEX_BLOCKS_MAX as u64 / u64::from(nodes.max(1)));
     (super::helm::listed_blocks(setup, stated_blocks).min(share.into()) > fitting)
         .then(|| format!("the KV index cannot list the caches of {nodes} nodes; give them --kv-index-share {fitting}"))
 }

@@ -3,8 +3,8 @@
 //! A run that fails ends early, so the search prefers runs that are likely to fail.
 
 use anyhow::Result;
-use millrace_core::cluster::NODES_MAX;
 use millrace_simulator::Pool;
+use millrace_types::limits::NODES_MAX;
 
 use super::layouts::{Family, Mode, Search, Trial};
 

@@ -13,12 +13,12 @@ use millload::record::Record;
 use millload::report::text::{ms, percent};
 use millload::workload::Workload;
 use millrace_checkpoint::spec::Parallel;
-use millrace_core::layout::KvCacheDtype;
 use millrace_files::escape::terminal;
 use millrace_files::table::{Row, Table};
 use millrace_options::{FromNode, StepFlags};
 use millrace_simulator::{Setup, Simulator};
 use millrace_timing::Precision;
+use millrace_types::layout::KvDtype;
 
 use super::flags::NodeArgs;
 use super::map_parallel;
@@ -140,7 +140,7 @@ impl CheckArgs {
         cell(table, row, "gpu")?.into_iter().for_each(|gpu| nodes.device = gpu.into());
         if let Some(weights) = cell(table, row, "weights")? {
             nodes.weights = weights.parse()?;
-            nodes.kv_dtype = if nodes.weights == Precision::Fp8 { KvCacheDtype::Fp8 } else { nodes.kv_dtype };
+            nodes.kv_dtype = if nodes.weights == Precision::Fp8 { KvDtype::Fp8 } else { nodes.kv_dtype };
         }
         let tensor = tensor_parallel_size(table, row)?.unwrap_or(self.tensor_parallel_size.into());
         let engine = cell(table, row, "engine")?.unwrap_or_default();

@@ -7,10 +7,10 @@ use bytesize::ByteSize;
 use clap::Args;
 use millload::plan::{Plan, Slo};
 use millload::trace::recorded_block_tokens;
-use millrace_core::layout::{KvCacheDtype, KvDtype};
 use millrace_options::{FromNode, StepFlags};
 use millrace_simulator::{Pool, Setup};
 use millrace_timing::{Device, Model, Precision};
+use millrace_types::layout::KvDtype;
 
 use super::drafts::DraftArgs;
 
@@ -32,7 +32,7 @@ pub struct NodeArgs {
     #[arg(long, default_value = "bf16")]
     pub weights: Precision,
     #[arg(from_node = "kv-dtype", default_value = "bf16", help = "Data type of the KV cache: bf16 or fp8")]
-    pub kv_dtype: KvCacheDtype,
+    pub kv_dtype: KvDtype,
     #[arg(from_node = "block-tokens", default_value = None)]
     #[arg(help = "Tokens per KV block: 16, 32, 64, 128 or 256. Small blocks simulate more slowly \
         [default: 64, or that of the cluster that recorded the trace]")]
@@ -108,7 +108,7 @@ impl NodeArgs {
 
     /// A cluster of such nodes that is told of `slo`. The caller sets the replicas and ranks of its pools.
     pub fn setup(&self, slo: &Slo, step: StepFlags) -> Result<Setup> {
-        ensure!(self.kv_dtype != KvDtype::Int8.into(), "a GPU does not keep int8 KV; use --kv-dtype bf16 or fp8");
+        ensure!(self.kv_dtype != KvDtype::Int8, "a GPU does not keep int8 KV; use --kv-dtype bf16 or fp8");
         let model = Model::open(&self.model, self.kv_dtype, self.block_tokens.unwrap_or(BLOCK_TOKENS))?.with_weights(self.weights);
         let kinds = self.kinds();
         let mut setup = Setup::new(model, Device::open(kinds[0])?);

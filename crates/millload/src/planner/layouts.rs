@@ -12,7 +12,7 @@ use millload::plan::Plan;
 use millload::record::Record;
 use millload::served::Served;
 use millload::summary::{About, Summary, good, summarise};
-use millrace_core::route::policy::Policy;
+use millrace_control::route::policy::Policy;
 use millrace_options::StepFlags;
 use millrace_simulator::{Pool, Setup, Simulator};
 

@@ -6,10 +6,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use millrace_core::layout::{KvCacheDtype, KvDtype};
 use millrace_files::escape::terminal;
 use millrace_files::table::{Row, Table};
 use millrace_timing::{Device, Model, Part, Precision, Sample, Shape, Work};
+use millrace_types::layout::KvDtype;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -57,7 +57,7 @@ pub struct Reader<'a> {
     model: Option<String>,
     weights: Precision,
     tensor: usize,
-    pub kv_dtype: Option<KvCacheDtype>,
+    pub kv_dtype: Option<KvDtype>,
     /// Selects rows by their column `gpu`.
     pub gpu: Option<String>,
     /// Without `gpu`: the one GPU that all tables must name.
@@ -213,9 +213,8 @@ impl<'a> Reader<'a> {
     /// Rows that say `fp8` are taken to have 8-bit KV too.
     fn shape(&mut self, model: Option<&str>, weights: Option<Precision>, tensor: Option<usize>) -> Result<Shape> {
         let model = model.or(self.model.as_deref()).context("which model was measured? Give --model")?;
-        let kv_dtype =
-            self.kv_dtype.unwrap_or(if weights == Some(Precision::Fp8) { KvCacheDtype::Fp8 } else { KvDtype::Bf16.into() });
-        let key = (model.to_owned(), weights.unwrap_or(self.weights), tensor.unwrap_or(self.tensor), kv_dtype == KvCacheDtype::Fp8);
+        let kv_dtype = self.kv_dtype.unwrap_or(if weights == Some(Precision::Fp8) { KvDtype::Fp8 } else { KvDtype::Bf16 });
+        let key = (model.to_owned(), weights.unwrap_or(self.weights), tensor.unwrap_or(self.tensor), kv_dtype == KvDtype::Fp8);
         if !self.shapes.contains_key(&key) {
             let shape = Shape::new(&Model::open(model, kv_dtype, 16)?.with_weights(key.1), key.2);
             self.shapes.insert(key.clone(), shape);

@@ -32,7 +32,6 @@ use std::sync::Mutex;
 use anyhow::Result;
 use clap::Subcommand;
 use millload::command::Verdict;
-pub use millrace_options::fit_help;
 
 #[derive(Subcommand, Debug)]
 pub enum Planner {

@@ -15,9 +15,9 @@ use millrace_control::pause::Answered;
 use millrace_control::types::{
     DEFAULT_TENANT, FailureKind, Output, RequestSpec, SESSION_RETRY_AFTER_S, SubmitError, Timings, Usage,
 };
-use millrace_core::message::{Breakpoint, PromptImages, Retain, TOKENS_MAX};
-use millrace_core::sampling::{Sampling, mix};
 use millrace_simulator::{Fault, Simulator, ending_at};
+use millrace_types::message::{Breakpoint, PromptImages, Retain, TOKENS_MAX};
+use millrace_types::sampling::{Sampling, mix};
 
 /// The `Retry-After` of a gateway's 429 that has no estimate of its own.
 const RETRY_AFTER_S: u32 = 1;
@@ -174,7 +174,9 @@ impl<'a> Replay<'a> {
             Err(SubmitError::NoCapacity | SubmitError::OverLimit(_)) => self.refuse(i, Refusal::retry_after_s(RETRY_AFTER_S)),
             Err(SubmitError::TooLate { retry_after_s, .. }) => self.refuse(i, Refusal::retry_after_s(retry_after_s)),
             Err(SubmitError::NoNodes { .. } | SubmitError::NotReady(_)) => self.end(i, Outcome::Status(503)),
-            Err(SubmitError::TooLong { .. } | SubmitError::Invalid(_)) => self.end(i, Outcome::Status(400)),
+            Err(SubmitError::TooLong { .. } | SubmitError::Invalid(_) | SubmitError::Suspended(_)) => {
+                self.end(i, Outcome::Status(400))
+            }
             Err(SubmitError::KeyRevoked) => self.end(i, Outcome::Status(401)),
         }
     }
@@ -205,7 +207,7 @@ impl<'a> Replay<'a> {
                 let is_whole = completion_tokens == self.plan.requests[i as usize].out;
                 self.end(i, if is_whole { Outcome::Ok } else { Outcome::Short });
             }
-            Output::Failed { kind: FailureKind::NoCapacity, detail, .. } if record.chunks == 0 => self.refuse(i, refusal(&detail)),
+            Output::Failed { kind: FailureKind::NoCapacity, reason, .. } if record.chunks == 0 => self.refuse(i, refusal(reason)),
             Output::Failed { kind, .. } => self.end(i, Outcome::Status(status(kind))),
             _ => {}
         }
@@ -275,12 +277,8 @@ fn session_key(Ids { session, subagent }: Ids) -> u64 {
 }
 
 /// The 429 that the HTTP API makes of a failure for lack of capacity.
-fn refusal(detail: &str) -> Refusal {
-    Refusal::retry_after_s(if FailureReason::of(detail) == Some(FailureReason::SessionsFull) {
-        SESSION_RETRY_AFTER_S
-    } else {
-        RETRY_AFTER_S
-    })
+fn refusal(reason: Option<FailureReason>) -> Refusal {
+    Refusal::retry_after_s(if reason == Some(FailureReason::SessionsFull) { SESSION_RETRY_AFTER_S } else { RETRY_AFTER_S })
 }
 
 const fn status(kind: FailureKind) -> u16 {

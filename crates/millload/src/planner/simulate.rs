@@ -16,8 +16,8 @@ use millload::report::{Report, Results, text};
 use millload::run::GAPS_MAX;
 use millload::summary::{About, Summary, summarise};
 use millrace_checkpoint::spec::Parallel;
-use millrace_core::cluster::NodeState;
-use millrace_core::route::policy::Policy;
+use millrace_cluster::cluster::NodeState;
+use millrace_control::route::policy::Policy;
 use millrace_options::{FromNode, StepFlags};
 use millrace_simulator::{Fault, NodeStats, Setup, Simulator};
 
@@ -113,7 +113,7 @@ fn policy(word: &str) -> Result<Policy, String> {
 fn zone(text: &str) -> Result<(String, Vec<String>), String> {
     let (name, nodes) =
         text.split_once('=').filter(|(name, _)| !name.is_empty()).ok_or("expected NAME=NODES, such as east=prefill")?;
-    Ok((millrace_core::message::parse_zone(name)?, nodes.split(',').map(str::to_owned).collect()))
+    Ok((millrace_types::message::parse_zone(name)?, nodes.split(',').map(str::to_owned).collect()))
 }
 
 fn gbps(text: &str) -> Result<f64, String> {

@@ -215,11 +215,10 @@ impl SizeArgs {
 
     /// The flags of a node with each budget to try.
     fn steps(&self) -> Vec<StepFlags> {
-        let step = |step_tokens, max_num_batched_tokens| {
-            let mut flags = StepFlags::default();
-            (flags.step_tokens, flags.max_num_batched_tokens) = (step_tokens, max_num_batched_tokens);
-            flags.max_num_seqs = self.max_num_seqs;
-            flags
+        let step = |step_tokens, max_num_batched_tokens| StepFlags {
+            step_tokens,
+            max_num_batched_tokens,
+            max_num_seqs: self.max_num_seqs,
         };
         let while_decoding = self.step_tokens.iter().map(|tokens| step(Some(*tokens), None));
         let steps: Vec<_> =

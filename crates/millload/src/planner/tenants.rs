@@ -5,7 +5,7 @@ use clap::Args;
 use millload::kind::class_and_kind;
 use millload::plan::{Plan, Slo};
 use millload::summary::About;
-use millrace_core::cluster::TenantSetting;
+use millrace_cluster::cluster::TenantSetting;
 use millrace_files::escape::shell;
 use millrace_simulator::Setup;
 

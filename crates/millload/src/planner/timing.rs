@@ -52,7 +52,7 @@ pub struct FitArgs {
     weights: Precision,
     /// The data type of its KV [default: fp8 where a table says fp8 weights, else bf16]
     #[arg(long, visible_alias = "kv-cache-dtype", value_name = "TYPE")]
-    kv_dtype: Option<millrace_core::layout::KvCacheDtype>,
+    kv_dtype: Option<millrace_types::layout::KvDtype>,
     /// Its tensor-parallel size, where a source does not say
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = value_parser!(u8).range(1..))]
     tensor_parallel_size: u8,

@@ -15,9 +15,6 @@ use super::svg::{Plot, Scale, Series, bars, escape};
 use super::text::{TIMES, cells, percent, verdict};
 use super::{Report, Results};
 
-#[allow(deprecated)]
-pub use crate::compat::page;
-
 /// Windows of the plots over time.
 const WINDOWS: usize = 60;
 const TILES_IN_ROW_MAX: usize = 5;

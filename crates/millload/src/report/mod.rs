@@ -72,7 +72,6 @@ impl<'a> Report<'a> {
     }
 
     /// Adds the figures of each class as a tenant.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_tenants(self, plan: &Plan) -> Self {
         Self { tenants: Some(Tenants::new(&self.results.summary.about, plan, &self.results.records)), ..self }

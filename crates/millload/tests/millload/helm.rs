@@ -34,7 +34,7 @@ fn the_values_have_all_that_was_simulated() {
 #[test]
 fn the_chart_takes_every_setting() {
     let schema = read_json(&in_repository("deploy/helm/millrace/values.schema.json"));
-    let keys = millrace_control::settings::keys();
+    let keys = millrace_cluster::cluster::Spec::keys();
     assert_eq!(schema["properties"]["settings"]["propertyNames"]["enum"], json!(keys), "update the chart's values.schema.json");
 }
 

@@ -1,7 +1,6 @@
 //! The load harness against its own scripted server, whose clock is the same: what the client notes must enclose what the server did. Nothing
 //! here depends on how fast the machine is.
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
-#![allow(deprecated)]
 
 mod agents;
 mod cheapest;
@@ -28,7 +27,7 @@ use millload::live::Live;
 use millload::plan::Plan;
 use millload::record::{Outcome, Record};
 use millload::report::Results;
-use millload::run::{Options, Ran, Stop, run};
+use millload::run::{Client, Options, Ran, Stop, replay};
 use millload::server::{MODEL, Script, Server};
 use millload::workload::Workload;
 use tokio::net::TcpListener;
@@ -68,7 +67,7 @@ fn options(url: &str) -> Options {
 
 fn ran(plan: &Arc<Plan>, options: &Options) -> Ran {
     let (_stopper, stop) = watch::channel(Stop::No);
-    run(plan, options, &Arc::new(Live::default()), &stop, &Arc::new(OnceLock::new())).unwrap()
+    replay(plan, options, &Client::default(), &Arc::new(Live::default()), &stop, &Arc::new(OnceLock::new())).unwrap()
 }
 
 fn outcomes(records: &[Record]) -> BTreeMap<String, usize> {

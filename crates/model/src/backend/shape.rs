@@ -2,8 +2,9 @@
 
 use millrace_checkpoint::ModelSpec;
 use millrace_checkpoint::spec::Mixer;
-use millrace_kernels::{DecodeShape, Element};
-use millrace_types::layout::{KvCacheDtype, KvDtype, KvLayout};
+use millrace_simd::attention::DecodeShape;
+use millrace_simd::element::Element;
+use millrace_types::layout::{KvDtype, KvLayout};
 
 /// One of a rank's caches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,8 +36,7 @@ pub(crate) fn attention_shape(spec: &ModelSpec, layer: usize, block_tokens: u16,
 
 /// Of a pool that a CPU computes in.
 pub(crate) fn host_element(layout: KvLayout) -> Element {
-    let KvCacheDtype::Plain(dtype) = layout.cache_dtype() else { unreachable!("only GPUs keep FP8") };
-    element(dtype)
+    element(layout.dtype)
 }
 
 pub(crate) fn element(dtype: KvDtype) -> Element {
@@ -44,5 +44,6 @@ pub(crate) fn element(dtype: KvDtype) -> Element {
         KvDtype::F32 => Element::F32,
         KvDtype::Bf16 => Element::Bf16,
         KvDtype::Int8 => Element::Int8,
+        KvDtype::Fp8 => unreachable!("only GPUs keep FP8, and they compute in another type"),
     }
 }

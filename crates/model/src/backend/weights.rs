@@ -1,7 +1,7 @@
 //! A loaded model: the structure of its [`ModelSpec`](millrace_checkpoint::ModelSpec), with a backend's types in place of weight names.
 //! Fields have the meaning of the spec's.
 
-use millrace_checkpoint::{Activation, DeltaNet as StateShape, Experts as MoeShape, GateUp, Latent as MlaShape, QueryScale};
+use millrace_checkpoint::{Activation, Experts as MoeShape, GateUp, Latent as MlaShape, QueryScale, StateShape};
 
 use super::Backend;
 use crate::gated_streams::{GatedStreams, StreamGate};
@@ -141,6 +141,8 @@ pub(crate) struct DeltaNet<B: Backend> {
     /// In Kimi Delta Attention, they take the two latents at the end of that projection to the output's gates and to the decays.
     pub(crate) low_rank: Option<[B::Linear; 2]>,
     pub(crate) decay_lower_bound: Option<f64>,
+    /// The output is multiplied by the sigmoid of its gate, and not by the SiLU.
+    pub(crate) sigmoid_gate: bool,
     pub(crate) recurrence: Recurrence<B>,
 }
 
@@ -210,7 +212,6 @@ pub(crate) struct Moe<B: Backend> {
     pub(crate) router_bias: Option<B::Floats>,
     /// Added to the scores, for the choice only.
     pub(crate) score_bias: Option<B::Floats>,
-    pub(crate) sqrt_softplus: bool,
     /// `[vocab, chosen]`.
     pub(crate) token_experts: Option<B::Floats>,
     pub(crate) experts: B::Experts,
@@ -222,7 +223,6 @@ pub(crate) struct Moe<B: Backend> {
     pub(crate) shared: Option<GatedMlp<B>>,
     /// `[1, hidden]`: its sigmoid weighs the shared expert. With its key.
     pub(crate) shared_gate: Option<(B::Router, u64)>,
-    pub(crate) weighted_input: bool,
     pub(crate) expert_scales: Option<B::Floats>,
     pub(crate) branch_norms: Option<BranchNorms<B>>,
 }
@@ -272,10 +272,20 @@ impl<B: Backend> Layer<B> {
 }
 
 impl<B: Backend> DeltaNet<B> {
+    /// Whether the layer is Kimi Delta Attention.
+    pub(crate) fn is_kimi(&self) -> bool {
+        self.low_rank.is_some()
+    }
+
+    /// The decays of one value head for one token.
+    pub(crate) fn head_decays(&self) -> usize {
+        if self.is_kimi() { self.recurrence.shape.key_dim } else { 1 }
+    }
+
     /// Numbers of a token that the delta rule takes: the convolution's channels, the output's gates, `beta`, then the decays.
     pub(crate) fn input_lens(&self) -> [usize; 4] {
         let shape = &self.recurrence.shape;
-        [shape.channels(), shape.value_heads * shape.value_dim, shape.value_heads, shape.value_heads * shape.head_decays()]
+        [shape.channels(), shape.value_heads * shape.value_dim, shape.value_heads, shape.value_heads * self.head_decays()]
     }
 }
 

@@ -8,9 +8,11 @@ use millrace_types::ids::{RequestId, TokenId};
 use tch::Device;
 
 use super::{BLOCK_TOKENS, Out, PROMPTS, Plan, greedy_row, run};
-use crate::compute::Weights;
 use crate::engine::{BackendChoice, Source};
-use crate::{Compute, Dtype, ModelEngine, ModelError, Settings, Switch};
+use crate::{Compute, ModelEngine, ModelError, Settings};
+use millrace_options::Switch;
+use millrace_options::Weights;
+use millrace_types::layout::Dtype;
 
 const SEQUENCES: usize = 16;
 const PREFIX_TOKENS: usize = 4_000;

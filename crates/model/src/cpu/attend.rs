@@ -13,15 +13,21 @@ mod decode;
 use std::ops::Range;
 
 use millrace_checkpoint::spec::{AttentionShape, CachePages, KvShard, Layer};
-use millrace_kernels::attention::HeadRange;
-use millrace_kernels::slab::CellRef;
-use millrace_kernels::{AttentionError, Chunk, ChunkAttention, DecodeShape, Element, Isa, KvSlab, Team};
+use millrace_kernels::KvSlab;
+use millrace_simd::attention::HeadRange;
+use millrace_simd::attention::{AttentionError, DecodeShape};
+use millrace_simd::chunk::{Chunk, ChunkAttention};
+use millrace_simd::element::Element;
+use millrace_simd::isa::Isa;
+use millrace_simd::slab::CellRef;
+use millrace_simd::team::Team;
 use tch::{Device, Tensor};
 
 use crate::backend::Row;
 use crate::cpu::cascade::{Jobs, Part};
 use crate::tensors::Sdpa;
-use crate::{Compute, Dtype, ModelError, tensors};
+use crate::{Compute, ModelError, tensors};
+use millrace_types::layout::Dtype;
 
 /// Numbers of keys and values that one thread stores alone.
 const STORED_ALONE_MAX: usize = 768;

@@ -8,7 +8,12 @@ use std::sync::Arc;
 
 use millrace_checkpoint::ModelSpec;
 use millrace_checkpoint::spec::{KvShard, Rotary};
-use millrace_kernels::{Element, Into, KvSlab, Matrix, Team, elementwise};
+use millrace_kernels::KvSlab;
+use millrace_simd::element::Element;
+use millrace_simd::elementwise;
+use millrace_simd::matrix::Matrix;
+use millrace_simd::product::Into;
+use millrace_simd::team::Team;
 use millrace_types::layout::KvLayout;
 use tch::{Device, Kind, NoGradGuard, Tensor};
 
@@ -414,7 +419,7 @@ impl Pass<'_> {
 
 impl Layer<Cpu> {
     /// The norm before the MLP, and what follows it.
-    fn around_mlp<'a>(&'a self, group: Option<&'a dyn Collective>) -> (millrace_kernels::Norm<'a>, Exit<'a>) {
+    fn around_mlp<'a>(&'a self, group: Option<&'a dyn Collective>) -> (millrace_simd::Norm<'a>, Exit<'a>) {
         (self.mlp_norm.get(), Exit { group, norm: self.mlp_output_norm.as_ref().map(Norm::get) })
     }
 

@@ -1,7 +1,9 @@
 //! Gated DeltaNet and Kimi Delta Attention on the CPU. Sources: transformers' `modeling_qwen3_5.py` and `modeling_glm5_next.py`.
 
-use millrace_checkpoint::DeltaNet as Shape;
-use millrace_kernels::{Into, Isa, delta, elementwise};
+use millrace_checkpoint::StateShape;
+use millrace_simd::isa::Isa;
+use millrace_simd::product::Into;
+use millrace_simd::{delta, elementwise};
 
 use crate::ModelError;
 use crate::backend::recurrent::L2_EPS;
@@ -12,7 +14,14 @@ use crate::cpu::recurrent::{Head, RecurrentStep, Rule, softplus};
 
 impl DeltaNet<Cpu> {
     pub(super) fn mix(&self, mut step: RecurrentStep<'_>) -> Result<(), ModelError> {
-        let rule = Delta { recurrence: &self.recurrence, input_lens: self.input_lens(), decay_lower_bound: self.decay_lower_bound };
+        let rule = Delta {
+            recurrence: &self.recurrence,
+            input_lens: self.input_lens(),
+            head_decays: self.head_decays(),
+            decay_lower_bound: self.decay_lower_bound,
+            sigmoid_gate: self.sigmoid_gate,
+            is_kimi: self.is_kimi(),
+        };
         step.run(rule.input_lens.iter().sum(), &self.recurrence, &rule)
     }
 
@@ -34,10 +43,14 @@ impl DeltaNet<Cpu> {
     }
 }
 
+/// What the threads need of a layer. Its projections hold tensors, which they cannot share.
 struct Delta<'a> {
     recurrence: &'a Recurrence<Cpu>,
     input_lens: [usize; 4],
+    head_decays: usize,
     decay_lower_bound: Option<f64>,
+    sigmoid_gate: bool,
+    is_kimi: bool,
 }
 
 impl Delta<'_> {
@@ -58,7 +71,7 @@ impl Rule for Delta<'_> {
 
     /// Gives the keys of a token length 1, and its queries `1 / sqrt(key_dim)`.
     fn after_conv(&self, channels: &mut [f32]) {
-        let Shape { key_heads, key_dim, .. } = self.recurrence.shape;
+        let StateShape { key_heads, key_dim, .. } = self.recurrence.shape;
         for (index, head) in channels.chunks_exact_mut(key_dim).take(2 * key_heads).enumerate() {
             let length = (head.iter().map(|x| x * x).sum::<f32>() + L2_EPS).sqrt();
             let scale = if index < key_heads { 1.0 / (length * (key_dim as f32).sqrt()) } else { 1.0 / length };
@@ -68,8 +81,8 @@ impl Rule for Delta<'_> {
 
     /// The delta rule of one head, and the gated norm of its output.
     fn advance(&self, isa: Isa, Head { index: head, inputs, convolved, state, out }: Head<'_>) {
-        let Shape { key_heads, value_heads, key_dim, value_dim, tiled, sigmoid_gate, kimi, .. } = self.recurrence.shape;
-        let (lens @ [channels, values, ..], decays) = (self.input_lens, self.recurrence.shape.head_decays());
+        let StateShape { key_heads, value_heads, key_dim, value_dim, tiled, .. } = self.recurrence.shape;
+        let (lens @ [channels, values, ..], decays) = (self.input_lens, self.head_decays);
         let key_head = if tiled { head % key_heads } else { head / (value_heads / key_heads) };
         let mut scratch = vec![0.0; value_dim];
         let tokens = inputs.chunks_exact(lens.iter().sum()).zip(convolved.chunks_exact(channels));
@@ -77,17 +90,17 @@ impl Rule for Delta<'_> {
             let query_key = [key_head, key_heads + key_head].map(|at| &convolved[at * key_dim..][..key_dim]);
             let (betas, time_steps) = input[channels + values..].split_at(value_heads);
             let decay = |at: usize| self.decay(head, time_steps[at] + self.recurrence.dt_bias[at]);
-            if kimi {
+            if self.is_kimi {
                 for (row, kept) in state.chunks_exact_mut(value_dim).zip((head * decays..).map(decay)) {
                     row.iter_mut().for_each(|x| *x *= kept);
                 }
             }
-            let gates = [if kimi { 1.0 } else { decay(head) }, sigmoid(betas[head])];
+            let gates = [if self.is_kimi { 1.0 } else { decay(head) }, sigmoid(betas[head])];
             scratch.copy_from_slice(&convolved[channels - values + head * value_dim..][..value_dim]);
             delta::advance(isa, state, query_key, gates, [&mut scratch, out]);
             elementwise::norm(isa, self.recurrence.norm.get(), out);
             scratch.copy_from_slice(&input[channels + head * value_dim..][..value_dim]);
-            match sigmoid_gate {
+            match self.sigmoid_gate {
                 true => scratch.iter_mut().for_each(|gate| *gate = sigmoid(*gate)),
                 false => elementwise::swish(isa, 1.0, &mut scratch),
             }

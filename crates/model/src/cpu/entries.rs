@@ -1,8 +1,12 @@
 //! Writes, gathers and scores single entries of a cache of vectors, in the pages of the slab.
 
 use millrace_checkpoint::spec::{CachePages, Entries};
-use millrace_kernels::indexer::IndexQuery;
-use millrace_kernels::{Element, KvSlab, Products, Team, convert};
+use millrace_kernels::KvSlab;
+use millrace_simd::convert;
+use millrace_simd::element::Element;
+use millrace_simd::indexer::IndexQuery;
+use millrace_simd::product::Products;
+use millrace_simd::team::Team;
 use millrace_types::layout::KvParts;
 use tch::{Device, Kind, Tensor};
 

@@ -7,7 +7,9 @@
 mod grouped;
 
 use millrace_checkpoint::{Experts as Shape, Groups, Router, Score};
-use millrace_kernels::{Into, Norm, Team, elementwise};
+use millrace_simd::product::Into;
+use millrace_simd::team::Team;
+use millrace_simd::{Norm, elementwise};
 use tch::{Device, Kind, Tensor};
 
 use self::grouped::Pairs;
@@ -127,11 +129,14 @@ impl Moe<Cpu> {
             logits.chunks_exact_mut(bias.len()).for_each(|logits| elementwise::add(logits, bias));
         }
         let ids: Vec<usize> = rows.iter().flat_map(|row| row.tokens).map(|id| *id as usize).collect();
-        let Self { shape, sqrt_softplus, token_experts, .. } = self;
+        let Self { shape, token_experts, .. } = self;
         let of_token = |token: usize| {
             let logits = &logits[token * shape.count..][..shape.count];
-            let all =
-                if *sqrt_softplus { logits.iter().map(root_of_softplus).collect() } else { scores(shape.router.score, logits) };
+            let all = if shape.sqrt_softplus {
+                logits.iter().map(root_of_softplus).collect()
+            } else {
+                scores(shape.router.score, logits)
+            };
             match token_experts {
                 Some(table) => of_listed(&all, &table[ids[token] * shape.chosen..][..shape.chosen]),
                 None => all,
@@ -197,14 +202,14 @@ impl Moe<Cpu> {
         multiplier.products.team().chunks(sum, width, ALONE_MAX / width, |_, sum| sum.fill(0.0));
         for pairs in Pairs::of(&self.experts, &chosen[self.first_expert..], multiplier.products.team().threads()) {
             let own = sized(own, pairs.len() * width);
-            let gated = if self.weighted_input {
+            let gated = if self.shape.weighted_input {
                 pairs.weigh_inputs((hidden, norm), multiplier, own);
                 pairs.gate(grouped::Input::ByPair(own), multiplier, gated)
             } else {
                 pairs.gate(grouped::Input::ByToken(hidden, norm), multiplier, gated)
             };
             pairs.down(gated, multiplier, own);
-            pairs.add_outputs(own, !self.weighted_input, multiplier.products.team(), sum);
+            pairs.add_outputs(own, !self.shape.weighted_input, multiplier.products.team(), sum);
         }
     }
 }

@@ -1,7 +1,9 @@
 //! Dense MLPs, and the projections that end in the residual stream.
 
 use millrace_checkpoint::{Activation, GateUp};
-use millrace_kernels::{Into, Isa, Norm, elementwise};
+use millrace_simd::isa::Isa;
+use millrace_simd::product::Into;
+use millrace_simd::{Norm, elementwise};
 
 use crate::ModelError;
 use crate::backend::Collective;
@@ -176,7 +178,7 @@ fn activate(isa: Isa, activation: Activation, pairs: impl Iterator<Item = (f32, 
         Activation::Silu | Activation::ClampedSilu { .. } => elementwise::swish(isa, 1.0, out),
         Activation::Gelu => elementwise::gelu(isa, out),
         Activation::Clamped { alpha, .. } => elementwise::swish(isa, alpha as f32, out),
-        other => unreachable!("no kernel for {other:?}"),
+        Activation::Relu2 => unreachable!("ReLU squared has no gate"),
     }
     out.iter_mut().zip(pairs).for_each(|(out, (_, up))| *out *= up.clamp(-limit, limit) + shift);
 }

@@ -1,6 +1,7 @@
 //! Queries, keys and values of a layer whose heads have their own: one product, norms of heads where there are some, the rotary turn.
 
-use millrace_kernels::{Into, Norm, elementwise};
+use millrace_simd::product::Into;
+use millrace_simd::{Norm, elementwise};
 
 use crate::ModelError;
 use crate::backend::weights::{self, Heads};

@@ -6,9 +6,10 @@ use millrace_checkpoint::ModelSpec;
 use millrace_checkpoint::spec::KvShard;
 use millrace_types::layout::KvLayout;
 
+use crate::Compute;
 use crate::backend::{Row, attention_shape, host_element};
 use crate::cpu::attend::{Attention, Batch, Form};
-use crate::{Compute, Dtype};
+use millrace_types::layout::Dtype;
 
 /// One [`Attention`] for all layers of the same heads and window.
 pub(super) struct Kinds {

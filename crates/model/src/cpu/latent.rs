@@ -1,7 +1,9 @@
 //! Multi-head latent attention: queries and the cached latent of a layer, and values from what attention makes of latents.
 
 use millrace_checkpoint::Latent as Shape;
-use millrace_kernels::{Into, Matrix, Norm, elementwise};
+use millrace_simd::matrix::Matrix;
+use millrace_simd::product::Into;
+use millrace_simd::{Norm, elementwise};
 
 use crate::ModelError;
 use crate::backend::Row;

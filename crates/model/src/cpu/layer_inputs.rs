@@ -1,7 +1,8 @@
 //! Per-layer embeddings: a token's inputs of all layers, and what a layer adds to the hidden states with its own.
 
 use millrace_checkpoint::Activation;
-use millrace_kernels::{Into, elementwise};
+use millrace_simd::elementwise;
+use millrace_simd::product::Into;
 
 use crate::ModelError;
 use crate::backend::Row;

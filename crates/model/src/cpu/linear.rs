@@ -4,18 +4,23 @@ use std::borrow::Cow;
 
 use half::f16;
 use millrace_checkpoint::spec::{self, Shard, Weight};
-use millrace_checkpoint::{Checkpoint, CodebookFormat, CodebookMatrix, ModelSpec, TensorType, TensorView};
-use millrace_kernels::matrix::BLOCK;
-use millrace_kernels::{BlockFormat, Format, Isa, Matrix, Norm, Packer, Source, convert};
+use millrace_checkpoint::{Checkpoint, CodebookFormat, CodebookMatrix, ModelSpec, TensorView};
+use millrace_ggml::GgmlType;
+use millrace_simd::isa::Isa;
+use millrace_simd::matrix::BLOCK;
+use millrace_simd::matrix::{Format, Matrix, Packer, Source};
+use millrace_simd::{Norm, convert};
 use tch::{Device, Kind, Tensor};
 
 use crate::backend::weights::{self, Bytes, GatedMlp, Model};
-use crate::compute::{Compute, Switch, Weights};
+use crate::compute::Compute;
 use crate::cpu::latent::Absorbed;
 use crate::cpu::matmul::Choice;
 use crate::cpu::{Cpu, quantized};
 use crate::ngrams::NgramTable;
-use crate::{Dtype, ModelError, backend, tensors};
+use crate::{ModelError, backend, tensors};
+use millrace_options::{Switch, Weights};
+use millrace_types::layout::Dtype;
 
 /// `[out, in]`.
 pub(crate) struct Linear {
@@ -163,17 +168,15 @@ impl<'a> Loader<'a> {
             return self.pack(&self.checkpoint.weight_reblocked(weight, &|rows| self.reblocked(rows))?);
         };
         Ok(match format {
-            CodebookFormat::IQ4_NL => self.packer.pack_blocks(columns, BlockFormat::IQ4_NL, &bytes)?,
-            CodebookFormat::IQ4_XS => self.packer.pack_blocks(columns, BlockFormat::IQ4_XS, &bytes)?,
+            CodebookFormat::Ggml(dtype) => self.packer.pack_blocks(columns, dtype, &bytes)?,
             CodebookFormat::Lut4(table) => self.packer.pack_lut(columns, table, &bytes)?,
-            other => unreachable!("no kernel for {other:?}"),
         })
     }
 
     fn pack(&self, view: &TensorView<'_>) -> Result<Matrix, ModelError> {
         let columns = view.shape.last().copied().unwrap_or(0);
-        if let Some(blocks) = kept_blocks(view.dtype, self.compute.weights) {
-            return Ok(self.packer.pack_blocks(columns, blocks, &view.bytes)?);
+        if keeps_blocks(view.dtype, self.compute.weights) {
+            return Ok(self.packer.pack_blocks(columns, view.dtype, &view.bytes)?);
         }
         let (format, bytes) = self.kept(view);
         Ok(self.packer.pack(columns, &[Source { format, bytes: &bytes }])?)
@@ -188,8 +191,8 @@ impl<'a> Loader<'a> {
     /// Rows in blocks of 32, for a rank whose slice cuts through blocks of 256.
     fn reblocked<'v>(&self, rows: TensorView<'v>) -> TensorView<'v> {
         let dtype = match kept_format(rows.dtype, &rows.shape, self.compute.weights, self.dtype) {
-            Format::Q8_0 if rows.dtype != TensorType::Q8_0 => TensorType::Q8_0,
-            Format::Q4_1 if rows.dtype != TensorType::Q4_1 => TensorType::Q4_1,
+            Format::Q8_0 if rows.dtype != GgmlType::Q8_0 => GgmlType::Q8_0,
+            Format::Q4_1 if rows.dtype != GgmlType::Q4_1 => GgmlType::Q4_1,
             _ => return rows,
         };
         let bytes = self.kept(&rows).1.into_owned();
@@ -200,10 +203,10 @@ impl<'a> Loader<'a> {
     fn kept<'v>(&self, view: &'v TensorView<'_>) -> (Format, Cow<'v, [u8]>) {
         let format = kept_format(view.dtype, &view.shape, self.compute.weights, self.dtype);
         let bytes = match (view.dtype, format) {
-            (TensorType::F32, Format::F32)
-            | (TensorType::BF16, Format::Bf16 | Format::Int16)
-            | (TensorType::Q8_0, Format::Q8_0)
-            | (TensorType::Q4_1, Format::Q4_1)
+            (GgmlType::F32, Format::F32)
+            | (GgmlType::BF16, Format::Bf16 | Format::Int16)
+            | (GgmlType::Q8_0, Format::Q8_0)
+            | (GgmlType::Q4_1, Format::Q4_1)
             | (_, Format::Q4_0) => return (format, Cow::Borrowed(&*view.bytes)),
             (_, Format::F32) => view.converted(|numbers| bytemuck::cast_slice(numbers).to_vec()),
             (_, Format::Bf16 | Format::Int16) => view.converted(rounded),
@@ -237,7 +240,7 @@ pub(crate) fn resident_bytes(checkpoint: &Checkpoint, spec: &ModelSpec, compute:
     let bytes = |weight: &Weight| {
         let dequantised = weight.cut.as_ref().is_some_and(|cut| cut.splits_blocks(BLOCK));
         let stored = checkpoint.tensor_type(&weight.name)?;
-        let stored = if dequantised && stored.block().0 > 1 { TensorType::F32 } else { stored };
+        let stored = if dequantised && stored.block().0 > 1 { GgmlType::F32 } else { stored };
         let kept = kept_format(stored, &weight.shape, compute.weights, dtype);
         let is_layer_table = spec.layer_embeddings.iter().any(|embeddings| embeddings.table.weights[0].name == weight.name);
         let never_copied = matches!(weight.shard, Shard::Expert(_)) || is_layer_table || spec.head.is_some() && is_table(weight);
@@ -245,7 +248,7 @@ pub(crate) fn resident_bytes(checkpoint: &Checkpoint, spec: &ModelSpec, compute:
         let blocks = weight.elements().div_ceil(BLOCK);
         let quantized = checkpoint.quantized_weight_bytes(weight).filter(|_| compute.weights == Weights::Kept);
         let whole_blocks = weight.cut.as_ref().is_none_or(|cut| !cut.splits_blocks(stored.block().0));
-        let in_blocks = kept_blocks(stored, compute.weights).filter(|_| whole_blocks).and_then(|_| stored.bytes_for(&weight.shape));
+        let in_blocks = stored.bytes_for(&weight.shape).filter(|_| whole_blocks && keeps_blocks(stored, compute.weights));
         Some((quantized.or(in_blocks).unwrap_or(blocks * kept.block_bytes()) + blocks * copy) as u64)
     };
     spec.weights().into_iter().filter(|weight| !weight.is_ngram_table()).filter_map(bytes).sum()
@@ -259,41 +262,34 @@ pub(crate) fn converts_weights(checkpoint: &Checkpoint, weights: Weights, dtype:
         }
         let Some(stored) = checkpoint.tensor_type(&weight.name) else { return false };
         let format = |weights| kept_format(stored, &weight.shape, weights, dtype);
-        kept_blocks(stored, Weights::Kept).is_some() || format(weights) != format(Weights::Kept)
+        keeps_blocks(stored, Weights::Kept) || format(weights) != format(Weights::Kept)
     };
     let spec = checkpoint.spec();
     weights != Weights::Kept && spec.weights().into_iter().any(|weight| weight.shape.len() > 1 && is_converted(weight))
 }
 
-/// The 5-bit and K-quant blocks that stay as the file has them.
-fn kept_blocks(stored: TensorType, weights: Weights) -> Option<BlockFormat> {
-    match stored {
-        _ if weights != Weights::Kept => None,
-        TensorType::Q5_0 => Some(BlockFormat::Q5_0),
-        TensorType::Q5_1 => Some(BlockFormat::Q5_1),
-        TensorType::Q4_K => Some(BlockFormat::Q4_K),
-        TensorType::Q5_K => Some(BlockFormat::Q5_K),
-        TensorType::Q6_K => Some(BlockFormat::Q6_K),
-        _ => None,
-    }
+/// Whether a tensor has 5-bit or K-quant blocks that stay as the file has them.
+fn keeps_blocks(stored: GgmlType, weights: Weights) -> bool {
+    weights == Weights::Kept && matches!(stored, GgmlType::Q5_0 | GgmlType::Q5_1 | GgmlType::Q4_K | GgmlType::Q5_K | GgmlType::Q6_K)
 }
 
-/// The format in memory of a tensor that the file has as `stored`, where [`kept_blocks`] does not apply.
-fn kept_format(stored: TensorType, shape: &[usize], weights: Weights, dtype: Dtype) -> Format {
+/// The format in memory of a tensor that the file has as `stored`, where [`keeps_blocks`] does not apply.
+fn kept_format(stored: GgmlType, shape: &[usize], weights: Weights, dtype: Dtype) -> Format {
     let whole_blocks = shape.last().is_some_and(|columns| columns.is_multiple_of(BLOCK));
     match (stored, dtype) {
-        _ if weights == Weights::Bf16 && stored != TensorType::BF16 => format(Dtype::Bf16),
+        _ if weights == Weights::Bf16 && stored != GgmlType::BF16 => format(Dtype::Bf16),
         _ if weights == Weights::Q8_0 && whole_blocks => Format::Q8_0,
-        (TensorType::Q8_0, _) => Format::Q8_0,
-        (TensorType::Q4_0, _) => Format::Q4_0,
-        (TensorType::Q4_1, _) => Format::Q4_1,
-        (TensorType::BF16, Dtype::F32) => Format::Bf16,
+        (GgmlType::Q8_0, _) => Format::Q8_0,
+        (GgmlType::Q4_0, _) => Format::Q4_0,
+        (GgmlType::Q4_1, _) => Format::Q4_1,
+        (GgmlType::BF16, Dtype::F32) => Format::Bf16,
         (_, Dtype::F32) => Format::F32,
-        (TensorType::BF16 | TensorType::F32 | TensorType::F16, Dtype::Bf16) => format(Dtype::Bf16),
+        (GgmlType::BF16 | GgmlType::F32 | GgmlType::F16, Dtype::Bf16) => format(Dtype::Bf16),
         // The same four bits, with scales and minima in half precision: a ninth more bytes than in the file.
-        (TensorType::Q4_K, Dtype::Bf16) => Format::Q4_1,
+        (GgmlType::Q4_K, Dtype::Bf16) => Format::Q4_1,
         // Half the bytes of bfloat16, and steps that are a quarter of those of the six bits: some 3 % more error than they have already.
-        (TensorType::Q5_0 | TensorType::Q5_1 | TensorType::Q5_K | TensorType::Q6_K, Dtype::Bf16) => Format::Q8_0,
+        (GgmlType::Q5_0 | GgmlType::Q5_1 | GgmlType::Q5_K | GgmlType::Q6_K, Dtype::Bf16) => Format::Q8_0,
+        (_, Dtype::Bf16) => unreachable!("a checkpoint gives {stored:?} as F32"),
     }
 }
 
@@ -336,11 +332,8 @@ mod tests {
         let model = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/data/tiny-llama-gqa-tied");
         let checkpoint = Checkpoint::open(&model).unwrap();
         // Where the halves stand that all scales (and minima) are multiplied by.
-        let types = [
-            (TensorType::Q4_K, 0..4, Format::Q4_1),
-            (TensorType::Q5_K, 0..4, Format::Q8_0),
-            (TensorType::Q6_K, 208..210, Format::Q8_0),
-        ];
+        let types =
+            [(GgmlType::Q4_K, 0..4, Format::Q4_1), (GgmlType::Q5_K, 0..4, Format::Q8_0), (GgmlType::Q6_K, 208..210, Format::Q8_0)];
         for (from, halves, small) in types {
             let mut bytes: Vec<u8> = (0..from.block().1).map(|i| (i * 37) as u8).collect();
             bytes[halves].chunks_exact_mut(2).for_each(|half| half.copy_from_slice(&f16::from_f32(0.5).to_le_bytes()));

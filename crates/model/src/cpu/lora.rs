@@ -4,15 +4,19 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use millrace_checkpoint::lora::{EMBEDDING_KEY, LoraDelta};
-use millrace_kernels::low_rank::LowRank;
-use millrace_kernels::{Isa, Matrix, Norm, Products, elementwise};
+use millrace_simd::isa::Isa;
+use millrace_simd::low_rank::LowRank;
+use millrace_simd::matrix::Matrix;
+use millrace_simd::product::Products;
+use millrace_simd::{Norm, elementwise};
 use tch::{Device, Kind, Tensor};
 
 use crate::backend::Row;
 use crate::cpu::linear::Linear;
 use crate::lora::absorbed::AbsorbedDeltas;
 use crate::lora::{Run, Store};
-use crate::{Dtype, ModelError, tensors};
+use crate::{ModelError, tensors};
+use millrace_types::layout::Dtype;
 
 /// Tokens of a prompt that a thread takes at a time.
 const TASK_TOKENS_MAX: usize = 16;

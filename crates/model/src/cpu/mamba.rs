@@ -1,7 +1,8 @@
 //! Mamba-2 on the CPU. Source: transformers' `modeling_nemotron_h.py`.
 
-use millrace_checkpoint::DeltaNet as Shape;
-use millrace_kernels::{Isa, Norm, elementwise, mamba};
+use millrace_checkpoint::StateShape;
+use millrace_simd::isa::Isa;
+use millrace_simd::{Norm, elementwise, mamba};
 
 use crate::ModelError;
 use crate::backend::weights::{Mamba2, Recurrence};
@@ -35,7 +36,7 @@ impl Rule for Scan<'_> {
     /// With the skip connection and the gate.
     fn advance(&self, isa: Isa, Head { index: head, inputs, convolved, state, out }: Head<'_>) {
         let (Recurrence { shape, rates, dt_bias, .. }, skip) = (self.recurrence, self.skip[head]);
-        let Shape { key_heads: groups, value_heads: heads, key_dim: state_size, value_dim: head_dim, .. } = *shape;
+        let StateShape { key_heads: groups, value_heads: heads, key_dim: state_size, value_dim: head_dim, .. } = *shape;
         let (channels, width, group) = (shape.channels(), heads * head_dim, head / (heads / groups));
         let tokens = inputs.chunks_exact(width + channels + heads).zip(convolved.chunks_exact(channels));
         let mut gates = vec![0.0; head_dim];

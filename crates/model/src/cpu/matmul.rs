@@ -2,13 +2,18 @@
 
 use std::time::{Duration, Instant};
 
-use millrace_kernels::{Into, Isa, Matrix, Norm, Precision, Products, elementwise};
+use millrace_simd::isa::Isa;
+use millrace_simd::matrix::Matrix;
+use millrace_simd::product::{Into, Precision, Products};
+use millrace_simd::{Norm, elementwise};
 use tch::{Device, Kind, Tensor};
 
 use crate::cpu::linear::{Linear, Loader};
 use crate::cpu::lora::Lora;
 use crate::memory::room;
-use crate::{Compute, Dtype, ModelError, Switch, tensors};
+use crate::{Compute, ModelError, tensors};
+use millrace_options::Switch;
+use millrace_types::layout::Dtype;
 
 /// Numbers of rows at which the own kernels and LibTorch are compared, ascending.
 const MEASURED_ROWS: [usize; 5] = [8, 32, 128, 512, 2048];

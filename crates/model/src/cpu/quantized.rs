@@ -1,7 +1,8 @@
 //! Packs the weights of quantised safetensors checkpoints for the CPU kernels, with the codes and scales that the files have.
 
 use millrace_checkpoint::{Code, QuantizedMatrix};
-use millrace_kernels::{GroupedSource, Matrix, Packer, Team};
+use millrace_simd::matrix::{GroupedSource, Matrix, Packer};
+use millrace_simd::team::Team;
 
 use crate::ModelError;
 
@@ -29,7 +30,6 @@ pub(crate) fn pack(packer: &Packer, mut part: QuantizedMatrix, order: Option<&[u
         Code::Int4 => GroupedSource::int4(codes, scales, zeros, groups),
         Code::Fp4 => GroupedSource::mxfp4(codes, scales, groups),
         Code::Nvfp4 => GroupedSource::nvfp4(codes, &part.scale_codes, &part.row_scales, groups),
-        other => unreachable!("no kernel for {other:?}"),
     };
     Ok(packer.pack_grouped(&source)?)
 }

@@ -1,8 +1,11 @@
 //! What recurrent layers share on the CPU: their convolution, and their states in the KV pool.
 
-use millrace_checkpoint::DeltaNet as Shape;
+use millrace_checkpoint::StateShape;
 use millrace_checkpoint::spec::PageRun;
-use millrace_kernels::{Isa, KvSlab, Team, elementwise};
+use millrace_kernels::KvSlab;
+use millrace_simd::elementwise;
+use millrace_simd::isa::Isa;
+use millrace_simd::team::Team;
 
 use crate::ModelError;
 use crate::backend::recurrent::Segment;
@@ -164,7 +167,7 @@ impl<R: Rule> Tokens<'_, R> {
     /// Advances the matrices, each by one thread. `out`: `[value_heads, tokens, value_dim]`.
     fn recur(&self, convolved: &[f32], matrices: &mut [f32], out: &mut [f32]) {
         let Self { recurrence, rule, team, isa, inputs } = *self;
-        let Shape { value_heads, key_dim, value_dim, .. } = recurrence.shape;
+        let StateShape { value_heads, key_dim, value_dim, .. } = recurrence.shape;
         let head_len = out.len() / value_heads;
         let mut heads: Vec<_> = matrices.chunks_exact_mut(key_dim * value_dim).zip(out.chunks_exact_mut(head_len)).collect();
         team.chunks(&mut heads, 1, ALONE_MAX / (head_len * key_dim), |index, own| {

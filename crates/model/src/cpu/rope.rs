@@ -1,7 +1,8 @@
 //! The turning of queries and keys by their positions: angles of a step, computed once and used in each layer.
 
 use millrace_checkpoint::spec::Rotary;
-use millrace_kernels::{Isa, rope};
+use millrace_simd::isa::Isa;
+use millrace_simd::rope;
 
 use crate::backend::Row;
 

@@ -5,11 +5,12 @@
 
 use millrace_checkpoint::ModelSpec;
 use millrace_checkpoint::spec::{AttentionShape, GpuNeeds, Mixer};
-use millrace_kernels::DecodeShape;
 use millrace_kernels::cuda::{CellShape, Flash, FlashCall, TorchTensor, attention_kernel};
-use millrace_types::layout::KvCacheDtype;
+use millrace_simd::attention::DecodeShape;
+use millrace_types::layout::KvDtype;
 use tch::{Kind, TchError, Tensor};
 
+use crate::ModelError;
 use crate::backend::{attention_shape, element};
 use crate::cuda::CudaSetup;
 use crate::cuda::latent::expanded_dim;
@@ -19,7 +20,7 @@ use crate::cuda::pool::Pool;
 use crate::cuda::vllm::{Kernels, PagedCall, PagedFlash};
 use crate::fast_paths::FastPath;
 use crate::tensors::{self, Sdpa};
-use crate::{Dtype, ModelError};
+use millrace_types::layout::Dtype;
 
 /// What attention needs beside the cells.
 pub(super) struct Attention {
@@ -52,7 +53,7 @@ impl Attention {
             let pages = attention_kernel(&shape).is_some() && (own_kernels || !(is_capped || has_sinks));
             let found =
                 flash(expanded_dim(layer, &shape), settings.dtype, capability).filter(|_| paths.has(FastPath::Flash) && !is_capped);
-            let cells = CellShape::new(shape, layout.cache_dtype() == KvCacheDtype::Fp8);
+            let cells = CellShape::new(shape, layout.dtype == KvDtype::Fp8);
             // A chunk of attention has a table of its own.
             let has_tables = !spec.attention.chunked || layer.window.is_none_or(|chunk| chunk.is_multiple_of(shape.block_tokens));
             let paged = match paged.filter(|paged| has_tables && paged.takes(&cells, has_sinks, settings.device)) {
@@ -214,8 +215,8 @@ impl Gathered<'_> {
 #[cfg(test)]
 mod tests {
     use millrace_checkpoint::Checkpoint;
-    use millrace_kernels::Element;
-    use millrace_types::engine::Step;
+    use millrace_simd::element::Element;
+    use millrace_types::engine::StepInput;
     use millrace_types::layout::{KvDtype, KvLayout, KvParts};
     use tch::Device;
 
@@ -255,12 +256,13 @@ mod tests {
     fn several_rows(model: &str, calls: &std::path::Path, together: bool) -> (Tensor, usize) {
         let settings =
             Settings { device: Device::Cpu, dtype: Dtype::Bf16, slots: 16, block_tokens: 16, compute: Compute::fixed(1) };
-        let mut engine = ModelEngine::in_tensors(&Checkpoint::open(&mocks::tiny(model)).unwrap(), settings).unwrap();
+        let mut engine =
+            ModelEngine::with_cuda_backend(&Checkpoint::open(&mocks::tiny(model)).unwrap(), settings, settings.slots).unwrap();
         let tokens: Vec<u32> = (0..100).map(|i| i * 37 % 290).collect();
         let row = |(index, at): (usize, std::ops::Range<usize>)| {
-            bench::row(&tokens[index..][at.clone()], at.start, 4 * index..4 * index + 4)
+            bench::greedy_row(&tokens[index..][at.clone()], at.start, 4 * index..4 * index + 4)
         };
-        let mut run = |rows: &[_]| engine.logits(&Step { rows: rows.to_vec() }, &mut |_| ()).unwrap();
+        let mut run = |rows: &[_]| engine.logits(&StepInput::new(rows.to_vec()), &mut |_| ()).unwrap();
         [(0, 0..9), (1, 0..41), (3, 0..16)].into_iter().for_each(|prefix| drop(run(&[row(prefix)])));
         std::fs::write(calls, "").unwrap();
         let rows = [(0, 9..10), (1, 41..46), (2, 0..19), (3, 16..32)].map(row);
@@ -271,11 +273,12 @@ mod tests {
     /// The logits after each of three chunks, the last a short one on a long prefix, and the number of layers.
     fn chunked_logits(model: &str, dtype: Dtype) -> (Tensor, usize) {
         let settings = Settings { device: Device::Cpu, dtype, slots: 8, block_tokens: 16, compute: Compute::fixed(1) };
-        let mut engine = ModelEngine::in_tensors(&Checkpoint::open(&mocks::tiny(model)).unwrap(), settings).unwrap();
+        let mut engine =
+            ModelEngine::with_cuda_backend(&Checkpoint::open(&mocks::tiny(model)).unwrap(), settings, settings.slots).unwrap();
         let tokens: Vec<u32> = (0..100).map(|i| i * 37 % 290).collect();
         let logits = [0..50, 50..97, 97..100].map(|chunk| {
-            let row = bench::row(&tokens[chunk.clone()], chunk.start, (0..7).rev());
-            engine.logits(&Step { rows: vec![row] }, &mut |_| ()).unwrap()
+            let row = bench::greedy_row(&tokens[chunk.clone()], chunk.start, (0..7).rev());
+            engine.logits(&StepInput::new(vec![row]), &mut |_| ()).unwrap()
         });
         (Tensor::from_slice(&logits.concat()), engine.layout().layers.into())
     }

@@ -15,10 +15,11 @@ mod used;
 use std::sync::Arc;
 
 use millrace_checkpoint::ModelSpec;
+use millrace_kernels::KvSlab;
 use millrace_kernels::cuda::{DeltaKernels, Ops, device_capability};
-use millrace_kernels::{KvSlab, Team};
+use millrace_simd::team::Team;
 use millrace_types::device::{DeviceReport, Prefetch};
-use millrace_types::layout::{KvCacheDtype, KvLayout};
+use millrace_types::layout::{KvDtype, KvLayout};
 use tch::{Device, Kind, NoGradGuard, Tensor};
 
 pub(crate) use self::check::{LargeSteps, Reference};
@@ -150,7 +151,7 @@ impl Cuda {
     /// Opens the device, and makes its pool.
     pub(crate) fn new(spec: &ModelSpec, setup: CudaSetup<'_>) -> Result<Self, ModelError> {
         let CudaSetup { layout: whole, settings: Settings { device, dtype, compute, .. }, paths, .. } = setup;
-        if ![dtype.into(), KvCacheDtype::Fp8].contains(&whole.cache_dtype()) {
+        if ![dtype.into(), KvDtype::Fp8].contains(&whole.dtype) {
             return Err(ModelError::OnlyOnProcessors("KV of another type than the activations or fp8"));
         }
         let pool = Pool::new(spec, setup)?;

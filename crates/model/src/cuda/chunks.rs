@@ -7,7 +7,7 @@
 use std::cmp::Reverse;
 use std::ops::Range;
 
-use millrace_checkpoint::{DeltaNet as Shape, ModelSpec, spec};
+use millrace_checkpoint::{ModelSpec, StateShape, spec};
 use tch::{Device, Kind, TchError, Tensor};
 
 use crate::ModelError;
@@ -76,6 +76,8 @@ pub(super) struct Chunks {
     /// From [`ChunkPlan::gates`], like `log_decay`.
     pub(super) beta: Tensor,
     pub(super) log_decay: Tensor,
+    /// A token subtracts what the state recalls of its key, as in Gated DeltaNet and unlike Mamba-2.
+    pub(super) delta_rule: bool,
 }
 
 struct Chunk<'a> {
@@ -110,7 +112,8 @@ impl Chunking {
     /// `None` if the model has no such layers. Kimi Delta Attention is none, because a chunk has one decay for each head and token.
     pub(super) fn of(spec: &ModelSpec, block_tokens: usize) -> Option<Self> {
         let taps = |layer: &spec::Layer| match &layer.mixer {
-            spec::Mixer::DeltaNet(net) if !net.shape.kimi => Some(net.shape.conv_taps),
+            spec::Mixer::DeltaNet(net) if !net.is_kimi() => Some(net.recurrence.shape.conv_taps),
+            spec::Mixer::Mamba2(mamba) => Some(mamba.recurrence.shape.conv_taps),
             _ => None,
         };
         let len = block_tokens.div_ceil(block_tokens.div_ceil(CHUNK_TOKENS_MAX)).next_multiple_of(8);
@@ -232,8 +235,8 @@ impl ChunkPlan {
     }
 
     /// Advances the matrices of the states, and stores them. Gives `[chunks, value_heads, len, value_dim]`.
-    pub(super) fn advance(&self, shape: &Shape, step: &RecurrentStep<'_>, chunks: &Chunks) -> Result<Tensor, ModelError> {
-        let Chunks { queries, keys, values, beta, log_decay } = chunks;
+    pub(super) fn advance(&self, shape: &StateShape, step: &RecurrentStep<'_>, chunks: &Chunks) -> Result<Tensor, ModelError> {
+        let Chunks { queries, keys, values, beta, log_decay, delta_rule } = chunks;
         let scaled = |of_key_heads: &Tensor, factors: &Tensor| for_value_heads(shape, of_key_heads, factors);
         let summed = log_decay.f_cumsum(2, Kind::Float)?;
         // How much is left at token `i` of the state before the chunk, and of what token `j` wrote.
@@ -241,9 +244,9 @@ impl ChunkPlan {
         let between = summed.f_sub(&summed.f_transpose(2, 3)?)?.f_exp_()?.f_tril_(0)?;
         let columns = keys.f_transpose(2, 3)?;
         // A token writes `written - recalls @ state`. Mamba-2 does not subtract what the state recalls.
-        let (mut written, recalls) = match shape.mamba {
-            Some(_) => (values.f_mul(beta)?, None),
-            None => {
+        let (mut written, recalls) = match delta_rule {
+            false => (values.f_mul(beta)?, None),
+            true => {
                 let overlap = scaled(&keys.f_matmul(&columns)?, &between)?.f_mul_(beta)?;
                 // Lower and unit triangular: the diagonal of `overlap` is not read.
                 let solved =
@@ -318,13 +321,13 @@ pub(super) fn by_head(channels: &Tensor, heads: usize) -> Result<Tensor, TchErro
 }
 
 /// `[chunks, key_heads, ..]` times `[chunks, value_heads, ..]`, each value head with its key head.
-fn for_value_heads(shape: &Shape, of_key_heads: &Tensor, factors: &Tensor) -> Result<Tensor, TchError> {
+fn for_value_heads(shape: &StateShape, of_key_heads: &Tensor, factors: &Tensor) -> Result<Tensor, TchError> {
     let (shared, sides) = if shape.tiled { (1, [-1, shape.key_heads as i64]) } else { (2, [shape.key_heads as i64, -1]) };
     of_key_heads.f_unsqueeze(shared)?.f_mul(&factors.f_unflatten(1, sides)?)?.f_flatten(1, 2)
 }
 
 /// The matrices, the history and the count of tokens of a layer's state in all slots: `[slots, numbers]` each.
-fn stored_parts(shape: &Shape, step: &RecurrentStep<'_>) -> Result<[Tensor; 3], ModelError> {
+fn stored_parts(shape: &StateShape, step: &RecurrentStep<'_>) -> Result<[Tensor; 3], ModelError> {
     let lens = shape.state_lens();
     let parts = step.pool.states(step.layer, lens.iter().sum())?.f_split_with_sizes(lens.map(|len| len as i64), 1)?;
     Ok(<[Tensor; 3]>::try_from(parts).expect("one for each length"))

@@ -1,6 +1,6 @@
 //! Gated DeltaNet and Kimi Delta Attention in tensors.
 
-use millrace_checkpoint::DeltaNet as Shape;
+use millrace_checkpoint::StateShape;
 use tch::{Kind, TchError, Tensor};
 
 use crate::ModelError;
@@ -65,13 +65,13 @@ impl DeltaNet<Cuda> {
     /// The norm of `[tokens, value_heads, value_dim]` times the output's gates: `[tokens, value_heads * value_dim]` in f32.
     fn gated(&self, out: &Tensor, gates: &Tensor) -> Result<Tensor, ModelError> {
         let gates = gates.f_to_kind(Kind::Float)?;
-        let gates = if self.recurrence.shape.sigmoid_gate { gates.f_sigmoid()? } else { gates.f_silu()? };
+        let gates = if self.sigmoid_gate { gates.f_sigmoid()? } else { gates.f_silu()? };
         Ok(self.recurrence.norm.apply(out)?.f_flatten(1, 2)?.f_mul(&gates)?)
     }
 
     /// `gates` are what [`Self::gates`] takes.
     fn chunks(&self, plan: &ChunkPlan, convolved: &Tensor, gates: &[Tensor]) -> Result<Chunks, ModelError> {
-        let Shape { key_heads, value_heads, key_dim, value_dim, .. } = self.recurrence.shape;
+        let StateShape { key_heads, value_heads, key_dim, value_dim, .. } = self.recurrence.shape;
         let parts = convolved
             .f_split_with_sizes([key_heads * key_dim, key_heads * key_dim, value_heads * value_dim].map(|n| n as i64), 2)?;
         let [beta, log_decay] = self.gates(gates)?;
@@ -81,12 +81,13 @@ impl DeltaNet<Cuda> {
             values: by_head(&parts[2], value_heads)?,
             beta: plan.gates(&beta)?,
             log_decay: plan.gates(&log_decay)?,
+            delta_rule: true,
         })
     }
 
     /// `convolved`: `[tokens, channels]`; `gates`: `[tokens, value_heads, 1 + decays]`, beta and the logarithms of the decays.
     fn tokens(&self, convolved: &Tensor, gates: &Tensor) -> Result<Tokens, ModelError> {
-        let Shape { key_heads, value_heads, key_dim, value_dim, .. } = self.recurrence.shape;
+        let StateShape { key_heads, value_heads, key_dim, value_dim, .. } = self.recurrence.shape;
         let [key_heads, value_heads, key_dim, value_dim] = [key_heads, value_heads, key_dim, value_dim].map(|side| side as i64);
         let parts = convolved.f_split_with_sizes([key_heads * key_dim, key_heads * key_dim, value_heads * value_dim], 1)?;
         let unit = |part: &Tensor| {

@@ -84,11 +84,11 @@ impl Moe<Cuda> {
     /// Each token's experts and their weights, `[tokens, chosen]` each.
     fn route(&self, normed: &Tensor, ids: &Tensor, ops: Option<&Ops>, lora: &Lora) -> Result<[Tensor; 2], ModelError> {
         let logits = lora.added(self.router_key, normed, normed.f_linear(&self.router, self.router_bias.as_ref())?)?;
-        if let Some(ops) = ops.filter(|_| self.sqrt_softplus && self.shape.router.groups.is_none()) {
+        if let Some(ops) = ops.filter(|_| self.shape.sqrt_softplus && self.shape.router.groups.is_none()) {
             return self.route_by_softplus(&logits, ids, ops);
         }
         let (fused, bias) =
-            (self.experts.fused.filter(|_| !self.sqrt_softplus && self.token_experts.is_none()), self.score_bias.as_ref());
+            (self.experts.fused.filter(|_| !self.shape.sqrt_softplus && self.token_experts.is_none()), self.score_bias.as_ref());
         match fused.map(|fused| fused.route(&self.shape, &logits, bias)).transpose()?.flatten() {
             Some(routed) => Ok(routed),
             None => route(&self.shape, bias, &self.scores(&logits, ids)?),
@@ -120,7 +120,7 @@ impl Moe<Cuda> {
 
     /// `[tokens, experts]`. With a table of experts, each counts as often as a token's id lists it, so that others get no weight.
     fn scores(&self, logits: &Tensor, ids: &Tensor) -> Result<Tensor, ModelError> {
-        let all = if self.sqrt_softplus { logits.f_softplus()?.f_sqrt_()? } else { scores(self.shape.router.score, logits)? };
+        let all = if self.shape.sqrt_softplus { logits.f_softplus()?.f_sqrt_()? } else { scores(self.shape.router.score, logits)? };
         let Some(table) = &self.token_experts else { return Ok(all) };
         let experts = Tensor::f_arange(self.shape.count as i64, (Kind::Float, all.device()))?;
         let listed = table.f_index_select(0, ids)?.f_unsqueeze(2)?.f_eq_tensor(&experts)?;
@@ -182,7 +182,7 @@ impl Moe<Cuda> {
             let in_place = self.experts.mix_in_place(x, (routed, first), self.shape.count as i64, (ops, lora))?;
             in_place.map_or_else(|| self.experts.mix(x, (routed, first), (ops, lora), matmul), Ok)
         };
-        Ok(match self.weighted_input {
+        Ok(match self.shape.weighted_input {
             false => mix(x, &routed)?,
             // Each pair of a token and an expert becomes a token with that one expert.
             true => {
@@ -396,10 +396,10 @@ mod tests {
     use millrace_checkpoint::spec::Parallel;
 
     use super::*;
-    use crate::Dtype;
     use crate::backend::weights::FeedForward;
     use crate::cuda::{Loader, mocks};
     use crate::forward::load;
+    use millrace_types::layout::Dtype;
 
     /// The last layer's experts on each rank.
     fn moes(checkpoint: &Checkpoint, parallel: Parallel) -> Vec<Moe<Cuda>> {

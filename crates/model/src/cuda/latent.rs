@@ -5,8 +5,8 @@
 //! Paged FlashAttention 3 takes all rows of a step in the latent space.
 
 use millrace_checkpoint::spec::{Layer, Mixer};
-use millrace_kernels::DecodeShape;
 use millrace_kernels::cuda::Flash;
+use millrace_simd::attention::DecodeShape;
 use tch::Tensor;
 
 use crate::ModelError;
@@ -145,7 +145,7 @@ pub(super) fn compare_expanded_with_absorbed(flash: &Flash) {
 
     use crate::cuda::mocks::{noise, relative_error};
 
-    let element = millrace_kernels::Element::Bf16;
+    let element = millrace_simd::element::Element::Bf16;
     let shape = DecodeShape { heads: 5, kv_heads: 1, head_dim: 20, latent: Some(16), block_tokens: 16, element, scale: 0.3 };
     // Values narrower and wider than keys; neither has a multiple of eight numbers.
     for (value_dim, tokens, context) in [(6, 9, 9), (18, 3, 70)] {

@@ -134,7 +134,6 @@ impl Gate {
             Activation::Gelu => GateKind::Gelu,
             Activation::Clamped { alpha, limit } => GateKind::Clamped { alpha: alpha as f32, limit: limit as f32 },
             Activation::ClampedSilu { limit } => GateKind::ClampedSilu { limit: limit as f32 },
-            _ => return self.apply(both),
         };
         let ((tokens, inputs), both) = (both.size2()?, both.f_contiguous()?);
         let width = if self.stored == GateUp::UpOnly { inputs } else { inputs / 2 };
@@ -160,7 +159,7 @@ impl Gate {
                 let gate = gate.f_clamp_max(limit)?;
                 gate.f_mul(&gate.f_mul_scalar(alpha)?.f_sigmoid()?)?.f_mul(&up.f_clamp(-limit, limit)?.f_add_scalar(1.0)?)?
             }
-            other => unreachable!("no formula for {other:?}"),
+            Activation::Relu2 => unreachable!("ReLU squared has no gate"),
         })
     }
 }

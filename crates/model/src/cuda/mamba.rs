@@ -1,6 +1,6 @@
 //! Mamba-2 in tensors.
 
-use millrace_checkpoint::DeltaNet as Shape;
+use millrace_checkpoint::StateShape;
 use tch::{Kind, Tensor};
 
 use crate::ModelError;
@@ -51,7 +51,7 @@ impl Mamba2<Cuda> {
 
     /// As [`Self::tokens`], from the convolution of all chunks.
     fn chunks(&self, plan: &ChunkPlan, convolved: &Tensor, time_steps: &Tensor) -> Result<Chunks, ModelError> {
-        let Shape { key_heads: groups, value_heads: heads, key_dim, value_dim, .. } = self.recurrence.shape;
+        let StateShape { key_heads: groups, value_heads: heads, key_dim, value_dim, .. } = self.recurrence.shape;
         let parts = convolved.f_split_with_sizes([heads * value_dim, groups * key_dim, groups * key_dim].map(|n| n as i64), 2)?;
         Ok(Chunks {
             queries: by_head(&parts[2], groups)?,
@@ -59,12 +59,13 @@ impl Mamba2<Cuda> {
             values: by_head(&parts[0], heads)?,
             beta: plan.gates(time_steps)?,
             log_decay: plan.gates(&time_steps.f_mul(&self.recurrence.rates)?)?,
+            delta_rule: false,
         })
     }
 
     /// C, B and x are the queries, keys and values. `convolved`: `[tokens, channels]`; `time_steps`: `[tokens, heads]`.
     fn tokens(&self, convolved: &Tensor, time_steps: &Tensor) -> Result<Tokens, ModelError> {
-        let Shape { key_heads, value_heads, key_dim, value_dim, .. } = self.recurrence.shape;
+        let StateShape { key_heads, value_heads, key_dim, value_dim, .. } = self.recurrence.shape;
         let [groups, heads, state_size, head_dim] = [key_heads, value_heads, key_dim, value_dim].map(|side| side as i64);
         let parts = convolved.f_split_with_sizes([heads * head_dim, groups * state_size, groups * state_size], 1)?;
         let of_heads = |part: &Tensor| {

@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 
-use millrace_kernels::Element;
 use millrace_kernels::cuda::{Ops, open_library};
+use millrace_simd::element::Element;
 use millrace_types::sampling::uniform;
 use tch::{Kind, Tensor};
 

@@ -36,8 +36,8 @@ mod stream;
 mod vllm;
 mod weights;
 
-use crate::compute::Weights;
 use crate::{ModelError, Settings};
+use millrace_options::Weights;
 
 pub(crate) use backend::{Cuda, CudaSetup, LargeSteps, Reference};
 #[cfg(test)]

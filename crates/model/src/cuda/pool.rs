@@ -103,8 +103,7 @@ impl Pool {
         let CudaSetup { layout: whole, slab, settings: Settings { device, dtype, .. }, blocks, paths } = setup;
         let (shard, halves) = (KvShard::on_device(spec, whole), 1 + usize::from(spec.long_rope().is_some()));
         let (slots, layout) = (blocks * halves, shard.layout());
-        let mut report = DeviceReport::default();
-        report.blocks = blocks as u32;
+        let mut report = DeviceReport { blocks: blocks as u32, ..DeviceReport::default() };
         let (Slots { cells, map }, windows) = match shard.window_bytes() {
             1.. => {
                 let windows = spec.kv_windows(shard.whole_layout());
@@ -366,8 +365,7 @@ impl Pool {
                     parts: on_device(&parts),
                     out: on_device(&out),
                 };
-                let mut scores = Scores::default();
-                (scores.sinks, scores.softcap) = (sinks.map(on_device), softcap.map(|cap| cap as f32));
+                let scores = Scores { sinks: sinks.map(on_device), softcap: softcap.map(|cap| cap as f32) };
                 gpu.attend_with(layer, &launched, scores)?;
                 Ok(out)
             }

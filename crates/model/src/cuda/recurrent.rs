@@ -10,9 +10,9 @@ mod tests;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use millrace_checkpoint::{ModelSpec, spec};
-use millrace_kernels::Element;
+use millrace_checkpoint::{ModelSpec, StateShape, spec};
 use millrace_kernels::cuda::{DeltaCall, DeltaKernels, DeltaShape, SEGMENT_NUMBERS};
+use millrace_simd::element::Element;
 use tch::{Device, Kind, Tensor};
 
 use crate::ModelError;
@@ -87,15 +87,22 @@ impl SequenceNumbers {
 
 /// The kernels for a model's recurrent layers on device `ordinal`. `None` if it has none, or their heads are too wide.
 pub(super) fn open_kernels(spec: &ModelSpec, kind: Kind, ordinal: usize) -> Result<Option<DeltaKernels>, ModelError> {
-    let mut layers =
-        spec.layers.iter().filter_map(|layer| if let spec::Mixer::DeltaNet(net) = &layer.mixer { Some(net) } else { None });
-    let Some(layer) = layers.next() else { return Ok(None) };
-    let net = &layer.shape;
     let element = if kind == Kind::Float { Element::F32 } else { Element::Bf16 };
-    let mut shape = DeltaShape::new([net.key_heads, net.value_heads], [net.key_dim, net.value_dim], net.conv_taps, element);
-    (shape.tiled, shape.mamba) = (net.tiled, net.mamba.is_some());
-    (shape.sigmoid_gate, shape.kimi) = (net.sigmoid_gate, net.kimi);
-    shape.decay_lower_bound = layer.decay_lower_bound.map(|bound| bound as f32);
+    let of_state = |state: &StateShape| DeltaShape {
+        tiled: state.tiled,
+        ..DeltaShape::new([state.key_heads, state.value_heads], [state.key_dim, state.value_dim], state.conv_taps, element)
+    };
+    let of_layer = |layer: &spec::Layer| match &layer.mixer {
+        spec::Mixer::DeltaNet(net) => Some(DeltaShape {
+            sigmoid_gate: net.sigmoid_gate,
+            kimi: net.is_kimi(),
+            decay_lower_bound: net.decay_lower_bound.map(|bound| bound as f32),
+            ..of_state(&net.recurrence.shape)
+        }),
+        spec::Mixer::Mamba2(mamba) => Some(DeltaShape { mamba: true, ..of_state(&mamba.recurrence.shape) }),
+        _ => None,
+    };
+    let Some(shape) = spec.layers.iter().find_map(of_layer) else { return Ok(None) };
     Ok(DeltaKernels::open(ordinal, shape)?)
 }
 

@@ -6,7 +6,7 @@
 use std::ops::Range;
 
 use millrace_checkpoint::spec::PageRun;
-use millrace_kernels::DecodeShape;
+use millrace_simd::attention::DecodeShape;
 use tch::{Kind, Tensor};
 
 use crate::ModelError;

@@ -221,7 +221,7 @@ fn draw_of([token, logprob]: [u32; 2]) -> Option<Draw> {
 
 #[cfg(test)]
 mod tests {
-    use millrace_types::engine::{self, Step, StepInput, StepRow};
+    use millrace_types::engine::{StepInput, StepRow};
     use millrace_types::ids::AttemptId;
     use millrace_types::sampling::{Sampling, mix};
 
@@ -245,26 +245,25 @@ mod tests {
     ];
 
     /// One row for each setting, `rounds` times, each with a seed and position of its own.
-    fn step(rounds: usize) -> Step {
+    fn step(rounds: usize) -> StepInput {
         let row = |(index, &(temperature, top_k, top_p)): (u32, &(f32, u32, f32))| {
             let sample = Some(Sampling { temperature, top_k, top_p, seed: mix(index.into()), ..sampler::greedy() });
-            engine::Row { attempt: AttemptId::default(), tokens: vec![1], start: index, table: Vec::new(), sample }
+            StepRow { sample, ..StepRow::new(AttemptId::default(), vec![1], index, Vec::new()) }
         };
-        Step { rows: (0..).zip(SETTINGS.iter().cycle().take(rounds * SETTINGS.len())).map(row).collect() }
+        StepInput::new((0..).zip(SETTINGS.iter().cycle().take(rounds * SETTINGS.len())).map(row).collect())
     }
 
-    fn sample(step: &Step, logits: &Tensor, needs_logits: &dyn Fn(&StepRow) -> bool, ops: Option<&Ops>) -> Output {
-        let step = StepInput::from(step.clone());
+    fn sample(step: &StepInput, logits: &Tensor, needs_logits: &dyn Fn(&StepRow) -> bool, ops: Option<&Ops>) -> Output {
         let rows: Vec<Row> = step.rows.iter().map(|row| Row::new(row, needs_logits(row))).collect();
         let plan = SamplePlan::new(&rows, Device::Cpu).unwrap();
         plan.finish(&plan.launch(logits.to_kind(Kind::Float).contiguous(), None, ops).unwrap(), ops).unwrap()
     }
 
     /// The kernel's draws, after comparing them with the CPU sampler's.
-    fn compared(step: &Step, logits: &Tensor) -> Vec<Option<Draw>> {
+    fn compared(step: &StepInput, logits: &Tensor) -> Vec<Option<Draw>> {
         let got = sample(step, logits, &|_| false, Some(&mocks::ops()));
         assert!(got.logits.is_empty() && got.rows.len() == step.rows.len());
-        let compare = |(index, (row, got)): (i64, (&engine::Row, RowSample))| {
+        let compare = |(index, (row, got)): (i64, (&StepRow, RowSample))| {
             let RowSample::Sampled(got) = got else { panic!("row {index} was not sampled") };
             let how = row.sample.as_ref().unwrap();
             let want = sampler::draw(&tensors::to_f32(&logits.get(index)).unwrap(), how, row.end());

@@ -16,8 +16,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use millrace_checkpoint::Checkpoint;
 use millrace_checkpoint::spec::{self, Weight};
-use millrace_kernels::Element;
 use millrace_kernels::cuda::PackedOps;
+use millrace_simd::element::Element;
 use tch::{Device, Kind, Tensor};
 
 use self::linear::Matrix;
@@ -31,7 +31,8 @@ use crate::cuda::experts::Experts;
 use crate::cuda::layer::{Absorbed, HeadNorms};
 use crate::fast_paths::{FastPath, FastPaths};
 use crate::ngrams::NgramTable;
-use crate::{Dtype, ModelError, backend, tensors};
+use crate::{ModelError, backend, tensors};
+use millrace_types::layout::Dtype;
 
 /// Deviation of random weights: near those of trained ones, so that numbers stay in range through many layers.
 const RANDOM_DEVIATION: f64 = 0.02;

@@ -26,7 +26,8 @@ use tch::Device;
 use crate::device::probe::Probe;
 use crate::engine::{BackendChoice, Source};
 use crate::fast_paths::FastPaths;
-use crate::{Compute, DeviceChoice, Dtype, ModelEngine, ModelError, Settings, device, open};
+use crate::{Compute, DeviceChoice, ModelEngine, ModelError, Settings, device, open};
+use millrace_types::layout::Dtype;
 
 /// The first argument by which a node's program is asked for this.
 const COMMAND: &str = "gpu-check";

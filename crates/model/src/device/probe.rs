@@ -32,10 +32,11 @@ use crate::backend::Row;
 use crate::cuda::{Cuda, CudaSetup, Loader};
 use crate::fast_paths::{FastPath, FastPaths, Used};
 use crate::forward::{Decoder, Forward, StepState};
-use crate::pool_size::{PoolError, StepLimits};
+use crate::pool_size::PoolError;
 use crate::sampler::Output;
 use crate::startup::{self, Phase};
 use crate::{ModelError, Settings};
+use millrace_checkpoint::spec::GpuStep;
 
 /// Tokens of the excerpt's vocabulary.
 pub(super) const VOCAB: usize = 2048;
@@ -99,7 +100,7 @@ impl Probe<'_> {
         let asked = crate::cuda::available(asked, device);
         let (name, mut gpu) = describe(ordinal)?;
         let default = if device.is_cuda() { defaults::gpu_step(&name, gpu.total_bytes) } else { defaults::CPU_STEP };
-        let mut steps = StepLimits::new(default.tokens, default.sequences);
+        let mut steps = GpuStep::new(default.tokens, default.sequences);
         if let Some(step) = step {
             steps.tokens = step.tokens as usize;
             steps.rows = step.rows as usize;
@@ -118,7 +119,7 @@ impl Probe<'_> {
     }
 
     /// Only the measurement of [`Self::run`], for steps of these `limits`.
-    pub(crate) fn measured(self, paths: FastPaths, limits: StepLimits) -> Result<Gpu, ModelError> {
+    pub(crate) fn measured(self, paths: FastPaths, limits: GpuStep) -> Result<Gpu, ModelError> {
         let (_, mut gpu) = describe(paths.driver_of(self.settings.device).expect("only a device with a driver is measured"))?;
         self.measure(paths, limits, &mut gpu)?;
         release_cached(self.settings.device)?;
@@ -133,7 +134,7 @@ impl Probe<'_> {
             true => {
                 KvLayout { layers: (versions * spec.layers.iter().map(|layer| layer.caches.len()).sum::<usize>()) as u16, ..own }
             }
-            false => spec.kv_layout(own.cache_dtype(), own.block_tokens),
+            false => spec.kv_layout(own.dtype, own.block_tokens),
         };
         KvLayout { layers: layout.layers.max(1), ..layout }
     }
@@ -242,7 +243,7 @@ fn describe(ordinal: usize) -> Result<(String, Gpu), ModelError> {
     let (mut free_bytes, total_bytes) = cuda::device_memory(ordinal)?;
     if cuda::device_is_integrated(ordinal)? {
         // CUDA counts cached files as used there, though the kernel drops them when the GPU allocates.
-        let available = millrace_memory::Limit::machine().map_or(0, |limit| limit.free_bytes);
+        let available = millrace_host::Limit::machine().map_or(0, |limit| limit.free_bytes);
         free_bytes = free_bytes.max(available).min(total_bytes);
     }
     Ok((cuda::device_name(ordinal)?, Gpu { free_bytes, total_bytes, step_bytes: 0, context_token_bytes: 0 }))

@@ -2,7 +2,7 @@
 
 use std::ops::ControlFlow;
 
-use millrace_types::engine::{Engine, EngineError};
+use millrace_types::engine::EngineError;
 
 use super::ModelEngine;
 use crate::backend::Row;

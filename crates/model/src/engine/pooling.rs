@@ -3,7 +3,8 @@
 //! A position whose state counts is a row that samples, so the decoder needs no mode for pooling. The final norm runs on the host.
 
 use millrace_checkpoint::{Checkpoint, ModelSpec};
-use millrace_kernels::{Isa, Norm, elementwise};
+use millrace_simd::isa::Isa;
+use millrace_simd::{Norm, elementwise};
 use millrace_types::engine::{EngineError, RowOutput, SampledToken, StepRow};
 use millrace_types::message::Pooling;
 

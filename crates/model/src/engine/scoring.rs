@@ -115,7 +115,8 @@ mod tests {
 
     use super::*;
     use crate::engine::{BackendChoice, Source};
-    use crate::{Compute, Dtype, Settings};
+    use crate::{Compute, Settings};
+    use millrace_types::layout::Dtype;
 
     const ROW_SLOTS: u32 = 8;
     const TOP: u8 = 3;
@@ -126,14 +127,11 @@ mod tests {
         let prompt: Vec<TokenId> = (0..tokens).map(|at| 10 + (at * at + 31 * index) % 97).collect();
         let mut options = Options::default();
         options.logits.prompt_logprobs = Some(TOP);
-        let mut options = RowOptions::new(attempt, Arc::new(options), prompt.len());
-        options.targets = prompt[1..].to_vec();
-        options.new_tokens.clone_from(&prompt);
+        let plain = RowOptions::new(attempt, Arc::new(options), prompt.len());
+        let options = RowOptions { targets: prompt[1..].to_vec(), new_tokens: prompt.clone(), ..plain };
 
-        let mut row = StepRow::new(attempt, prompt, 0, (index * ROW_SLOTS..(index + 1) * ROW_SLOTS).map(Slot).collect());
-        row.sample = Some(sampler::greedy());
-        row.options = Some(options);
-        row
+        let table = (index * ROW_SLOTS..(index + 1) * ROW_SLOTS).map(Slot).collect();
+        StepRow { sample: Some(sampler::greedy()), options: Some(options), ..StepRow::new(attempt, prompt, 0, table) }
     }
 
     fn compare_with_single_tokens(model: &Path, backend: BackendChoice) {

@@ -3,14 +3,16 @@
 use std::path::{Path, PathBuf};
 
 use millrace_checkpoint::Checkpoint;
-use millrace_kernels::team::SectionCounts;
+use millrace_simd::team::SectionCounts;
 use serde_json::{Value, json};
 use tch::{Device, Tensor};
 use tempfile::TempDir;
 
 use super::{BackendChoice, Source};
 use crate::backend::Row;
-use crate::{Compute, Dtype, ModelEngine, Settings, Switch, bench};
+use crate::{Compute, ModelEngine, Settings, bench};
+use millrace_options::Switch;
+use millrace_types::layout::Dtype;
 
 const SLOTS: usize = 72;
 const MANY_THREADS: usize = 24;

@@ -68,12 +68,12 @@ fn layer<B: Backend>(loader: &impl Loader<B>, model: &ModelSpec, index: usize) -
         mixer: match &spec.mixer {
             spec::Mixer::Attention(spec) => Mixer::Attention(Box::new(heads(loader, spec)?)),
             spec::Mixer::Mla(spec) => Mixer::Mla(Box::new(latent(loader, spec)?)),
-            spec::Mixer::DeltaNet(spec) => recurrent(loader, spec)?,
+            spec::Mixer::DeltaNet(spec) => Mixer::DeltaNet(Box::new(delta_net(loader, spec)?)),
+            spec::Mixer::Mamba2(spec) => Mixer::Mamba2(Box::new(mamba2(loader, spec)?)),
             spec::Mixer::ShortConv(spec) => Mixer::ShortConv(Box::new(short_conv(loader, spec)?)),
             spec::Mixer::Sparse(spec) => Mixer::Sparse(Box::new(SparseAttention::load(loader, spec, model.attention.scale)?)),
             spec::Mixer::SparseHeads(spec) => Mixer::SparseHeads(Box::new(SparseHeads::load(loader, spec, model.attention.scale)?)),
             spec::Mixer::Absent => Mixer::Absent,
-            other => unreachable!("the decoder has no such mixer: {other:?}"),
         },
         rope: spec.rope,
         output: spec.output.as_ref().map(|output| loader.linear(output)).transpose()?,
@@ -86,7 +86,6 @@ fn layer<B: Backend>(loader: &impl Loader<B>, model: &ModelSpec, index: usize) -
             }
             spec::Mlp::Moe(spec) => FeedForward::Moe(Box::new(moe(loader, spec)?)),
             spec::Mlp::Absent => FeedForward::Absent,
-            other => unreachable!("the decoder has no such MLP: {other:?}"),
         },
         mlp_output_norm: norm_if(&spec.mlp_output_norm)?,
         stream_mixes: match spec.stream_mixes.as_ref().zip(model.hyper_connections.as_ref()) {
@@ -136,23 +135,34 @@ fn latent<B: Backend>(loader: &impl Loader<B>, spec: &spec::Mla) -> Result<Laten
     })
 }
 
-/// The spec has one released variant for both kinds.
-fn recurrent<B: Backend>(loader: &impl Loader<B>, spec: &spec::GatedDeltaNet) -> Result<Mixer<B>, ModelError> {
-    let recurrence = Recurrence {
-        shape: spec.shape.clone(),
+fn delta_net<B: Backend>(loader: &impl Loader<B>, spec: &spec::GatedDeltaNet) -> Result<DeltaNet<B>, ModelError> {
+    Ok(DeltaNet {
+        recurrence: recurrence(loader, &spec.recurrence)?,
+        input: loader.linear(&spec.ordered_input())?,
+        low_rank: match &spec.low_rank {
+            Some([gates, decays]) => Some([loader.linear(gates)?, loader.linear(decays)?]),
+            None => None,
+        },
+        decay_lower_bound: spec.decay_lower_bound,
+        sigmoid_gate: spec.sigmoid_gate,
+    })
+}
+
+fn mamba2<B: Backend>(loader: &impl Loader<B>, spec: &spec::Mamba2) -> Result<Mamba2<B>, ModelError> {
+    Ok(Mamba2 {
+        recurrence: recurrence(loader, &spec.recurrence)?,
+        input: loader.linear(&spec.input)?,
+        skip: loader.floats(&spec.skip)?,
+    })
+}
+
+fn recurrence<B: Backend>(loader: &impl Loader<B>, spec: &spec::Recurrence) -> Result<Recurrence<B>, ModelError> {
+    Ok(Recurrence {
+        shape: spec.shape,
         conv: conv(loader, &spec.conv, &spec.conv_bias)?,
         rates: loader.decay_rates(&spec.a_log)?,
         dt_bias: loader.floats(&spec.dt_bias)?,
         norm: loader.norm(&spec.norm)?,
-    };
-    let input = loader.linear(&spec.ordered_input())?;
-    let low_rank = match &spec.low_rank {
-        Some([gates, decays]) => Some([loader.linear(gates)?, loader.linear(decays)?]),
-        None => None,
-    };
-    Ok(match floats_if(loader, &spec.skip)? {
-        Some(skip) => Mixer::Mamba2(Box::new(Mamba2 { input, recurrence, skip })),
-        None => Mixer::DeltaNet(Box::new(DeltaNet { input, low_rank, decay_lower_bound: spec.decay_lower_bound, recurrence })),
     })
 }
 
@@ -168,7 +178,6 @@ fn moe<B: Backend>(loader: &impl Loader<B>, spec: &spec::Moe) -> Result<Moe<B>, 
     Ok(Moe {
         shape: spec.shape.clone(),
         experts: loader.experts(spec.experts.len(), |index| gated_mlp(loader, &spec.experts[index]))?,
-        sqrt_softplus: spec.sqrt_softplus,
         token_experts: floats_if(loader, &spec.token_experts)?,
         first_expert: spec.first_expert,
         exchange: None,
@@ -176,7 +185,6 @@ fn moe<B: Backend>(loader: &impl Loader<B>, spec: &spec::Moe) -> Result<Moe<B>, 
             Some([into, back]) => Some([loader.linear(into)?, loader.linear(back)?]),
             None => None,
         },
-        weighted_input: spec.weighted_input,
         expert_scales: floats_if(loader, &spec.expert_scales)?,
         branch_norms: spec.branch_norms.as_ref().map(|norms| branch_norms(loader, norms)).transpose()?,
         router: loader.router(&spec.router)?,

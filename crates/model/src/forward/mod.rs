@@ -22,7 +22,8 @@ use std::sync::Arc;
 
 use millrace_checkpoint::ModelSpec;
 use millrace_checkpoint::spec::{PageMap, Placement};
-use millrace_kernels::{KvSlab, Team};
+use millrace_kernels::KvSlab;
+use millrace_simd::team::Team;
 use millrace_types::device::{DeviceReport, Prefetch};
 use millrace_types::engine::OnLayer;
 use millrace_types::layout::KvLayout;
@@ -75,7 +76,7 @@ pub(crate) trait Forward: Send {
     /// Most rows that a step with drafts may have.
     fn draft_rows_max(&self) -> usize;
 
-    /// See [`millrace_types::engine::Engine::reads_by_layer`].
+    /// See [`millrace_types::engine::EngineInfo::reads_by_layer`].
     fn reads_by_layer(&self) -> bool;
 
     /// See [`Backend::adapters`].

@@ -23,7 +23,8 @@ use crate::cpu::{self, Cpu};
 use crate::cuda::{self, Cuda, CudaSetup};
 use crate::engine::BackendChoice;
 use crate::sampler::Output;
-use crate::{ModelError, Settings, Switch};
+use crate::{ModelError, Settings};
+use millrace_options::Switch;
 
 /// One rank's [`Decoder`]. Every rank runs the same rows in the same order. [`Forward::forward`] is not for it.
 pub(crate) trait Stage: Forward + SharedExperts {

@@ -3,14 +3,15 @@
 use std::path::Path;
 
 use millrace_checkpoint::{Checkpoint, Experts as Shape, Groups, Router, Score};
-use millrace_kernels::Team;
-use millrace_types::engine::Step;
+use millrace_simd::team::Team;
+use millrace_types::engine::StepInput;
 use tch::{Device, Tensor};
 
 use crate::cpu::{self, tokens_of_experts};
 use crate::cuda::{self, route};
 use crate::engine::{BackendChoice, Source};
-use crate::{Compute, Dtype, ModelEngine, Settings, bench, tensors};
+use crate::{Compute, ModelEngine, Settings, bench, tensors};
+use millrace_types::layout::Dtype;
 
 /// Only Gemma has sandwich norms, but a spec may put them after any mixer and MLP.
 #[test]
@@ -25,7 +26,7 @@ fn output_norms_go_with_every_mixer_and_mlp() {
             let settings =
                 Settings { device: Device::Cpu, dtype: Dtype::F32, slots: 2, block_tokens: 16, compute: Compute::fixed(1) };
             let mut engine = ModelEngine::new(Source::Checkpoint(&checkpoint), spec, settings, backend).unwrap();
-            engine.logits(&Step { rows: vec![bench::row(&[5, 80, 13, 44, 7], 0, [1])] }, &mut |_| ()).unwrap()
+            engine.logits(&StepInput::new(vec![bench::greedy_row(&[5, 80, 13, 44, 7], 0, [1])]), &mut |_| ()).unwrap()
         };
         let cpu = logits(&normed, BackendChoice::CPU);
         let distance = |other: Vec<f32>| cpu.iter().zip(other).map(|(a, b)| (a - b).abs()).sum::<f32>() / cpu.len() as f32;
@@ -39,8 +40,11 @@ fn a_random_model_has_the_shapes_of_its_config_and_finite_logits() {
     let checkpoint = Checkpoint::open(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/data/tiny-qwen3")).unwrap();
     let settings = Settings { device: Device::Cpu, dtype: Dtype::F32, slots: 2, block_tokens: 16, compute: Compute::fixed(1) };
     let mut random = ModelEngine::random(&checkpoint.config, checkpoint.kv_layout(Dtype::F32.into(), 16), settings).unwrap();
-    assert_eq!(random.weight_bytes(), ModelEngine::in_tensors(&checkpoint, settings).unwrap().weight_bytes());
-    let logits = random.logits(&Step { rows: vec![bench::row(&[5, 80], 0, [1])] }, &mut |_| ()).unwrap();
+    assert_eq!(
+        random.weight_bytes(),
+        ModelEngine::with_cuda_backend(&checkpoint, settings, settings.slots).unwrap().weight_bytes()
+    );
+    let logits = random.logits(&StepInput::new(vec![bench::greedy_row(&[5, 80], 0, [1])]), &mut |_| ()).unwrap();
     // With a random final norm they would be fifty times smaller.
     assert!(logits.iter().all(|logit| logit.is_finite()) && logits.iter().any(|logit| logit.abs() > 0.05));
 }
@@ -55,7 +59,7 @@ fn routing_is_the_same_also_on_ties() {
     let bias: Vec<f32> = (0..16).map(|i| (i % 3) as f32 * -0.7).collect();
     for router in [plain, Router { groups: grouped(1, 1), ..plain }, Router { groups: grouped(4, 1), ..plain }, v3] {
         let bias = router.bias.then_some(&bias[..]);
-        let shape = Shape { count: 16, chosen: 3, width: 8, shared_width: 0, first_layer: 0, router };
+        let shape = Shape { router, ..Shape::top_k(16, 3, 8) };
         let on_device = cuda::scores(router.score, &Tensor::from_slice(&logits).reshape([-1, 16])).unwrap();
         let scores = |token: usize| cpu::scores(router.score, &logits[token * 16..][..16]);
         let [chosen, weights] = route(&shape, bias.map(Tensor::from_slice).as_ref(), &on_device).unwrap();

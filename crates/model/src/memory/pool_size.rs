@@ -7,15 +7,14 @@ mod device;
 use bytesize::{ByteSize, GIB, MIB};
 use millrace_checkpoint::ModelSpec;
 use millrace_checkpoint::spec::ParallelError;
+use millrace_host::Limit;
 use millrace_kernels::slab::{CELL_ALIGN, SLAB_CELLS_MAX, SlabShape};
-use millrace_memory::Limit;
-pub use millrace_options::PoolSize;
+use millrace_options::PoolSize;
 use millrace_types::engine::EngineError;
 use millrace_types::layout::KvLayout;
 
 pub(crate) use self::device::{CUDA_BYTES, DeviceBudget, DeviceSize, Pools, gpu_weights, weight_bytes};
 use crate::ModelError;
-pub use millrace_checkpoint::spec::GpuStep as StepLimits;
 
 /// Memory of an idle node besides weights and pool.
 pub(crate) const RUNTIME_BYTES: u64 = 200 * MIB;
@@ -43,7 +42,6 @@ const BLOCKS_MAX: u64 = 1 << 24;
 
 /// Why a model cannot be opened with the requested pool.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum PoolError {
     /// The model cannot be loaded.
     #[error(transparent)]
@@ -117,7 +115,6 @@ pub enum PoolError {
     },
     /// [`Self::DeviceShare`] or [`Self::DevicePool`], with the flags that would let this model start.
     #[error("{shortage}; {advice}")]
-    #[non_exhaustive]
     DeviceMemory {
         /// What does not fit.
         shortage: Box<PoolError>,
@@ -244,7 +241,7 @@ impl Budget {
 
     /// For a node of so many ranks, whose links have the default number of data connections.
     pub(crate) fn with_rings(self, ranks: usize) -> Self {
-        let cores = millrace_memory::topology::Topology::of_process().parallelism();
+        let cores = millrace_host::topology::Topology::of_process().parallelism();
         let windows = millrace_options::defaults::data_connections(cores, ranks).min(RING_WINDOWS_MAX);
         Self { ring_bytes: RING_LINKS * windows as u64 * RING_WINDOW_BYTES, ..self }
     }

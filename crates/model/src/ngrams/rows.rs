@@ -1,7 +1,8 @@
 //! The bytes of an n-gram table's rows. They keep the checkpoint's type, and a step converts only the rows that it reads.
 
 use millrace_checkpoint::spec::Weight;
-use millrace_checkpoint::{Checkpoint, Code, QuantizedMatrix, TensorType};
+use millrace_checkpoint::{Checkpoint, Code, QuantizedMatrix};
+use millrace_ggml::GgmlType;
 use tch::{Device, Kind, Tensor};
 
 use crate::ModelError;
@@ -93,8 +94,8 @@ fn read(checkpoint: &Checkpoint, chunk: &Weight) -> Result<(RowFormat, Vec<u8>),
     let view = checkpoint.weight(chunk)?;
     let floats = |kind, bytes: &[u8]| RowFormat::Floats { kind, columns }.interleave(&[bytes], rows);
     Ok(match view.dtype {
-        TensorType::BF16 => floats(Kind::BFloat16, &view.bytes),
-        TensorType::F16 => floats(Kind::Half, &view.bytes),
+        GgmlType::BF16 => floats(Kind::BFloat16, &view.bytes),
+        GgmlType::F16 => floats(Kind::Half, &view.bytes),
         _ => floats(Kind::Float, bytemuck::cast_slice(&view.to_f32())),
     })
 }

@@ -19,7 +19,7 @@ static OWN: Mutex<BTreeMap<String, SharedRows>> = Mutex::new(BTreeMap::new());
 
 /// The environment variables that a new rank needs, beside those that it inherits.
 pub(crate) fn rank_environment(checkpoint: &Checkpoint) -> io::Result<Vec<(String, PathBuf)>> {
-    if checkpoint.extras().ngram_embeddings.is_some() {
+    if checkpoint.config.ngram_embeddings.is_some() {
         for table in checkpoint.spec().ngram_tables().filter(|table| path(checkpoint, table).is_none()) {
             let row_bytes = RowFormat::of(checkpoint, table).map_err(io::Error::other)?.row_bytes();
             OWN.lock().insert(variable(checkpoint, table), SharedRows::new(table.shape[0], row_bytes)?);

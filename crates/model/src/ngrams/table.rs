@@ -6,9 +6,9 @@ use std::io;
 
 use millrace_checkpoint::Checkpoint;
 use millrace_checkpoint::spec::NgramInput;
-use millrace_kernels::Element;
 use millrace_kernels::cuda::MappedRows;
 use millrace_kernels::host_rows::HostRows;
+use millrace_simd::element::Element;
 use tch::{Device, Kind, Tensor};
 
 use super::rows::{RowDecoder, RowFormat};

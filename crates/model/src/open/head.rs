@@ -11,8 +11,8 @@ use tracing::subscriber::NoSubscriber;
 
 use super::{EngineKind, Request};
 use crate::ModelError;
-use crate::compute::Weights;
 use crate::pool_size::{PoolError, Pools};
+use millrace_options::Weights;
 
 /// A head that fits the served model.
 pub(crate) struct Chosen {
@@ -68,7 +68,7 @@ impl Request<'_> {
         Ok((2 * with >= without).then_some(head))
     }
 
-    /// A model whose MTP head cannot be used is served without it, as earlier releases did.
+    /// A model whose MTP head cannot be used is served without it.
     pub(crate) fn head(&self, model: &Checkpoint) -> Result<Option<Chosen>, ModelError> {
         let EngineKind::Model { speculative: SpeculativeConfig { method, model: source, tokens_max: 1.., .. }, .. } = &self.engine
         else {
@@ -81,7 +81,7 @@ impl Request<'_> {
                 return Ok(directory()?.map(|own| self.fit(DraftHead::eagle3(model, &own)?, model)).transpose()?);
             }
             // There drafts could change the output.
-            SpeculativeMethod::Auto if model.extras().indexing.is_some() && !self.has_device_pool() => return Ok(None),
+            SpeculativeMethod::Auto if model.config.attention.indexing.is_some() && !self.has_device_pool() => return Ok(None),
             SpeculativeMethod::Auto | SpeculativeMethod::Mtp => mtp(),
             _ => return Ok(None),
         };
@@ -97,7 +97,7 @@ impl Request<'_> {
 
     fn fit(&self, head: DraftHead, model: &Checkpoint) -> Result<Chosen, CheckpointError> {
         let (whole, file) = (self.layout(model), head.checkpoint.path().to_owned());
-        let Some(layout) = head.spec.layout(whole).filter(|_| model.extras().long_rope.is_none()) else {
+        let Some(layout) = head.spec.layout(whole).filter(|_| model.config.long_rope.is_none()) else {
             let reason = "its KV does not fit the pages of the served model; raise --block-tokens".into();
             return Err(CheckpointError::Malformed { file, field: "--speculative-config".into(), reason });
         };

@@ -12,7 +12,9 @@ use super::{Chosen, EngineKind, Request, sizing};
 use crate::ModelError;
 use crate::device::probe::Gpu;
 use crate::fast_paths::{FastPath, FastPaths};
-use crate::pool_size::{DeviceBudget, PoolError, PoolSize, StepLimits, gpu_weights, weight_bytes};
+use crate::pool_size::{DeviceBudget, PoolError, gpu_weights, weight_bytes};
+use millrace_checkpoint::spec::GpuStep;
+use millrace_options::PoolSize;
 
 /// What a node's flags ask of its memory, beside the size of the pool.
 #[derive(Clone, Copy, Debug, Default)]
@@ -32,7 +34,7 @@ pub(super) struct Plan {
     pub(super) footprint: Footprint,
     pub(super) fit: Fit,
     /// The largest step within the limits of `fit`.
-    pub(super) step: StepLimits,
+    pub(super) step: GpuStep,
     /// Those that the GPU has, before their check.
     paths: FastPaths,
     capability: i32,
@@ -178,7 +180,7 @@ fn takes_images(request: &Request<'_>) -> bool {
     matches!(request.engine, EngineKind::Model { images: true, .. })
 }
 
-fn range(request: &Request<'_>, steps: StepLimits) -> LimitRange {
+fn range(request: &Request<'_>, steps: GpuStep) -> LimitRange {
     let mut range = request.wanted.range.unwrap_or_else(|| {
         let (step_tokens, sequences) = steps.flags();
         LimitRange::stated(GpuLimits::new(step_tokens, sequences))

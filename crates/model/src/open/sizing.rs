@@ -3,15 +3,16 @@
 use millrace_checkpoint::gpu::widen;
 use millrace_checkpoint::spec::KvShard;
 use millrace_checkpoint::{Checkpoint, ModelSpec};
-use millrace_memory::Limit;
+use millrace_host::Limit;
 use millrace_types::layout::KvLayout;
 
 use super::{Chosen, EngineKind, Request};
 use crate::fast_paths::FastPaths;
 use crate::memory::page_lock;
-use crate::pool_size::{Budget, CUDA_BYTES, DeviceBudget, PoolError, PoolSize, Pools, RUNTIME_BYTES, weight_bytes};
+use crate::pool_size::{Budget, CUDA_BYTES, DeviceBudget, PoolError, Pools, RUNTIME_BYTES, weight_bytes};
 use crate::ranks::Topology;
 use crate::{DeviceChoice, ModelError, cpu};
+use millrace_options::PoolSize;
 
 /// What the first ranks have beside their part of the model.
 #[derive(Clone, Copy, Default)]

@@ -167,7 +167,7 @@ pub(super) fn start_child(place: &Place<'_>, variable: &str, rank: usize) -> io:
     let (told, started) = sync_channel(1);
     thread::Builder::new().name("rank-parent".into()).spawn(move || {
         // The child binds itself, perhaps to other CPUs than this process has.
-        let _ = told.send(millrace_memory::topology::unbound(|| command.spawn()));
+        let _ = told.send(millrace_host::topology::unbound(|| command.spawn()));
         drop(command);
         loop {
             thread::park();

@@ -102,8 +102,7 @@ mod tests {
 
     /// Room for four whole blocks, whose states take three times as much as their KV.
     fn deferred() -> DeferredStates {
-        let mut memory = DeviceMemory::default();
-        (memory.total_bytes, memory.block_bytes, memory.window_bytes, memory.has_states) = (16, 1, 3, true);
+        let memory = DeviceMemory { total_bytes: 16, block_bytes: 1, window_bytes: 3, has_states: true };
         DeferredStates::new(16, &[memory], 4)
     }
 

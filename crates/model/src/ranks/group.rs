@@ -29,8 +29,8 @@ use super::rounds::{Turn, Vote};
 use super::signals::{Signal, Signals};
 use super::worker::Place;
 use super::{follower, handshake};
-use crate::pool_size::StepLimits;
 use crate::startup::{self, Phase};
+use millrace_checkpoint::spec::GpuStep;
 
 /// Time for the ranks that this one has started to close their connections, and how often they are looked at meanwhile.
 const CLOSE_WAIT: Duration = Duration::from_secs(2);
@@ -74,14 +74,13 @@ impl DataGroup {
         let member = Member { name: "votes", rank: rank.index, size, nccl: false, address: tree.address };
         let join = || Ok::<_, Box<dyn std::error::Error>>(Group::open(&Store::connect(setup.store.parse()?)?, &member)?);
         let votes = join().map_err(|error| fate.fail_in_collective(format!("data-parallel rank {}: {error}", rank.index)))?;
-        let mut details = DataParallel::default();
-        (details.group, details.rank, details.size) = (setup.id, rank.index as u16, size as u16);
+        let details = DataParallel { group: setup.id, rank: rank.index as u16, size: size as u16, ..DataParallel::default() };
         Ok(Arc::new(Self {
             store: setup.store,
             address: tree.address,
             // Closing a group may wait for ranks that are gone.
             votes: Box::leak(Box::new(votes)),
-            exchange_tokens_max: place.request.placement.sizing.map_or(StepLimits::new(0, 0), |(.., steps)| steps).tokens,
+            exchange_tokens_max: place.request.placement.sizing.map_or(GpuStep::new(0, 0), |(.., steps)| steps).tokens,
             signals: tree.signals,
             fate: fate.clone(),
             children: tree.children,

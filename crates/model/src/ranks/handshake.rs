@@ -76,7 +76,7 @@ fn terms(Place { request, topology, checkpoint, device, .. }: &Place<'_>) -> Ter
         ("--enable-expert-parallel", parallel.expert.to_string()),
         ("--device", device.to_owned()),
         ("--dtype", request.model.dtype.as_str().to_owned()),
-        ("--kv-dtype", request.kv_dtype.as_str().to_owned()),
+        ("--kv-dtype", request.kv_dtype().as_str().to_owned()),
         ("--block-tokens", request.model.block_tokens.to_string()),
         ("--weights", format!("{:?}", compute.weights)),
         ("--batch-invariant", compute.batch_invariant.to_string()),

@@ -152,7 +152,7 @@ pub(crate) struct Leader {
     pub(crate) slab: Arc<KvSlab>,
     pub(crate) layout: KvLayout,
     pub(crate) ranks: Ranks,
-    /// See [`millrace_types::engine::Engine::reads_by_layer`].
+    /// See [`millrace_types::engine::EngineInfo::reads_by_layer`].
     pub(crate) reads_by_layer: bool,
     /// Whether it is a [`Launcher`](crate::backend::Launcher).
     pub(crate) launches_ahead: bool,

@@ -15,11 +15,13 @@ use millrace_types::engine::{EngineError, StepInput};
 use parking_lot::Mutex;
 
 use super::{Hosts, Topology};
+use crate::DeviceChoice;
 use crate::args::ComputeArgs;
 use crate::bench::greedy_row;
 use crate::open::{ModelOptions, Opened};
-use crate::pool_size::{PoolSize, StepLimits};
-use crate::{DeviceChoice, Dtype};
+use millrace_checkpoint::spec::GpuStep;
+use millrace_options::PoolSize;
+use millrace_types::layout::Dtype;
 
 /// Physical blocks of each sequence.
 const BLOCKS: usize = 3;
@@ -30,7 +32,7 @@ const WINDOWED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/ti
 #[derive(Parser)]
 struct Flags {
     #[command(flatten)]
-    compute: ComputeArgs,
+    engine: millrace_options::EngineFlags,
 }
 
 /// Rank 0, and the other ranks' threads, which return why they ended.
@@ -45,7 +47,8 @@ fn start_with(model: &'static str, ranks: usize, flags: &str, device_blocks: Opt
     let host = |index, streams: Vec<UnixStream>| {
         let streams = Mutex::new(streams);
         let hosts = Hosts::new(index, ranks, move || Ok((streams.lock().pop().unwrap(), [127u8, 0, 0, 1].into())));
-        Flags::parse_from(format!("node --rank-timeout 600 {flags}").split(' ')).compute.on_hosts(hosts)
+        let flags = Flags::parse_from(format!("node --rank-timeout 600 {flags}").split(' '));
+        ComputeArgs::from(flags.engine).on_hosts(hosts)
     };
     let (near, far): (Vec<_>, Vec<_>) = (1..ranks).map(|_| UnixStream::pair().unwrap()).unzip();
     let followers = (1..).zip(far).map(|(index, stream)| {
@@ -54,8 +57,8 @@ fn start_with(model: &'static str, ranks: usize, flags: &str, device_blocks: Opt
     });
     let followers = followers.collect();
     let opened = match device_blocks {
-        Some(_) => host(0, near).open_sized(&model, 1, PoolSize::Blocks, StepLimits::new(8, 2)).unwrap(),
-        None => host(0, near).open(&model, 1).unwrap(),
+        Some(_) => host(0, near).open_sized(&model, 1, PoolSize::Blocks, GpuStep::new(8, 2)).unwrap(),
+        None => host(0, near).open_unsized(&model, 1).unwrap(),
     };
     (opened, followers)
 }
@@ -109,8 +112,8 @@ fn the_cuda_backend_leaves_pages_to_its_caller_only_on_request() {
         assert!(tokens(opened).iter().map(|token| token.0).eq(expected.iter().map(|token| token.0)), "{flags}");
     }
     let model = ModelOptions { path: Path::new(WINDOWED), name: None, dtype: Dtype::F32, block_tokens: 16, slots: 4 * BLOCKS };
-    let compute = Flags::parse_from(["node", "--libtorch-decoder"]).compute.paged_on_gpu();
-    assert!(!compute.open_sized(&model, 1, PoolSize::Blocks, StepLimits::new(8, 2)).unwrap().slab.is_mapped(0, 0));
+    let compute = ComputeArgs::from(Flags::parse_from(["node", "--libtorch-decoder"]).engine).paged_on_gpu();
+    assert!(!compute.open_sized(&model, 1, PoolSize::Blocks, GpuStep::new(8, 2)).unwrap().slab.is_mapped(0, 0));
 }
 
 #[test]

@@ -55,7 +55,7 @@ pub(super) struct Worker {
     /// The ranks that have its place in each data-parallel rank.
     pub(super) expert_group: Option<&'static Group>,
     pub(super) paths: FastPaths,
-    /// See [`millrace_types::engine::Engine::warnings`].
+    /// See [`millrace_types::engine::EngineInfo::warnings`].
     pub(super) warnings: Vec<(String, String)>,
     rank: Rank,
     device: Device,

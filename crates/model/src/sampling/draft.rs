@@ -15,7 +15,8 @@ use crate::backend::recurrent;
 use crate::backend::{Row, Sample};
 use crate::engine::{BackendChoice, Source};
 use crate::fast_paths::FastPaths;
-use crate::{Compute, ModelEngine, ModelError, Settings, Switch, cpu, pool_size, sampler};
+use crate::{Compute, ModelEngine, ModelError, Settings, cpu, pool_size, sampler};
+use millrace_options::Switch;
 
 /// Tokens of context that are computed in one step, which bounds the pause between two tokens of a stream.
 const CHUNK_TOKENS: usize = 128;
@@ -50,7 +51,7 @@ impl DraftModel {
     /// Loads `draft` to serve `target`, which runs with `settings`.
     pub(crate) fn load(draft: &Checkpoint, target: &Checkpoint, settings: Settings, paths: FastPaths) -> Result<Self, ModelError> {
         let vocab = draft.config.vocab_size.min(target.config.vocab_size);
-        let is_unused = target.extras().indexing.is_some() && !settings.device.is_cuda();
+        let is_unused = target.config.attention.indexing.is_some() && !settings.device.is_cuda();
         let unused = is_unused.then(|| "the served model has sparse attention, which speculates only on a GPU".into());
         if let Some(reason) = unused.or_else(|| mismatch(draft, target, vocab)) {
             return Err(CheckpointError::Malformed { file: draft.path().into(), field: "--draft-model".into(), reason }.into());

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use millrace_checkpoint::Matcher;
 use millrace_kernels::cuda::EditRow;
-use millrace_kernels::{Isa, logits};
+use millrace_simd::isa::Isa;
+use millrace_simd::logits;
 use millrace_types::ids::TokenId;
 use millrace_types::message::{Logprobs, TOP_LOGPROBS_MAX};
 use millrace_types::sampling::Sampling;
@@ -45,13 +46,21 @@ pub(crate) struct Edited {
 impl Edits {
     /// For row `row` of the logits, which is the `sampled`-th that the device samples.
     pub(crate) fn for_kernels(&self, row: u32, sampled: u32) -> EditRow<'_> {
-        let mut own = EditRow::default();
-        (own.row, own.sampled, own.pending, own.top) = (row, sampled, self.awaits_token.then_some(row), self.top);
-        (own.allowed, own.banned, own.biases, own.ends) = (self.allowed.as_deref(), &self.banned, &self.biases, &self.ends);
-        own.repetition = self.repetition.as_ref().map(|(penalty, seen)| (*penalty, &seen[..]));
-        (own.counts, own.frequency, own.presence, own.min_p_offset) =
-            (&self.counts, self.frequency, self.presence, self.min_p_offset);
-        own
+        EditRow {
+            row,
+            sampled,
+            pending: self.awaits_token.then_some(row),
+            allowed: self.allowed.as_deref(),
+            banned: &self.banned,
+            biases: &self.biases,
+            repetition: self.repetition.as_ref().map(|(penalty, seen)| (*penalty, &seen[..])),
+            counts: &self.counts,
+            frequency: self.frequency,
+            presence: self.presence,
+            ends: &self.ends,
+            min_p_offset: self.min_p_offset,
+            top: self.top,
+        }
     }
 
     /// Changes `logits` and draws from them.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use millrace_checkpoint::{GrammarSubject, Matcher};
-use millrace_memory::SHORTAGE_PREFIX;
+use millrace_host::SHORTAGE_PREFIX;
 use millrace_types::engine::{MaskJob, Masker, TokenMask};
 use millrace_types::ids::TokenId;
 use millrace_types::message::LogitsOptions;

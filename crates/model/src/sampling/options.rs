@@ -1,6 +1,6 @@
 //! Samples a step's rows: runs logits processors before the sampler, and reports log probabilities.
 
-use millrace_kernels::Team;
+use millrace_simd::team::Team;
 use millrace_types::engine::{RowOptions, RowOutput, SampledToken, StepRow};
 use millrace_types::ids::{AttemptId, TokenId};
 

@@ -3,8 +3,8 @@
 //!
 //! Order as in transformers: temperature, then top-k, then top-p. No sort of the whole vocabulary.
 
-use millrace_kernels::Isa;
-use millrace_kernels::logits::{self, Weights};
+use millrace_simd::isa::Isa;
+use millrace_simd::logits::{self, Weights};
 use millrace_types::ids::TokenId;
 use millrace_types::sampling::{Sampling, mix, uniform};
 

@@ -129,7 +129,6 @@ impl<B: Backend> Keys<B> {
                 sinks: loader.f32_tensor(&keys.sinks)?.f_view([1, -1, 1])?,
                 group_outputs: keys.group_outputs().iter().map(|group| loader.linear(group)).collect::<Result<_, _>>()?,
             },
-            other => unreachable!("the decoder has no such keys: {other:?}"),
         })
     }
 

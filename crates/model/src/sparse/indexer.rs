@@ -49,7 +49,6 @@ impl<B: Backend> Indexer<B> {
                 let cache = pool.entries;
                 (Keys::Pooled(pool), cache)
             }
-            other => unreachable!("the decoder has no such keys: {other:?}"),
         };
         Ok(Self {
             query: loader.linear(&spec.query)?,

@@ -5,10 +5,14 @@
 
 use std::sync::Arc;
 
-use millrace_kernels::{
-    Chunk, ChunkAttention, DecodeShape, Element, Format, Into, Isa, KvSlab, Matrix, Packer, Precision, Products, Source, convert,
-    elementwise, rope,
-};
+use millrace_kernels::KvSlab;
+use millrace_simd::attention::DecodeShape;
+use millrace_simd::chunk::{Chunk, ChunkAttention};
+use millrace_simd::element::Element;
+use millrace_simd::isa::Isa;
+use millrace_simd::matrix::{Format, Matrix, Packer, Source};
+use millrace_simd::product::{Into, Precision, Products};
+use millrace_simd::{convert, elementwise, rope};
 use tch::{Device, Kind, Tensor};
 
 use super::layers::TowerPass;
@@ -69,7 +73,7 @@ impl TowerPass for CpuPass {
     type Norm = Norm;
 
     fn project(&mut self, Norm { weight, bias, eps }: &Norm, linear: &Linear) -> Result<()> {
-        let (norm, own) = (millrace_kernels::Norm { weight, bias: bias.as_deref(), eps: *eps }, linear.bias.as_slice());
+        let (norm, own) = (millrace_simd::Norm { weight, bias: bias.as_deref(), eps: *eps }, linear.bias.as_slice());
         self.projected.resize(self.patches * own.len(), 0.0);
         self.products.team().chunks(&mut self.projected, own.len(), 1, |_, row| row.copy_from_slice(own));
         self.products.multiply(&self.hidden, Some(norm), &linear.matrix, Into::Add(&mut self.projected));

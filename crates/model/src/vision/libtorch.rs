@@ -8,7 +8,8 @@ use tch::{Device, Tensor};
 use super::Result;
 use super::layers::TowerPass;
 use crate::backend::rope::Angles;
-use crate::{Dtype, tensors};
+use crate::tensors;
+use millrace_types::layout::Dtype;
 
 /// Reads single weights of a tower's spec.
 pub(super) struct Loader<'a> {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use millrace_checkpoint::spec;
 use millrace_checkpoint::vision::{self, Tile, Vision};
-use millrace_kernels::Packer;
+use millrace_simd::matrix::Packer;
 use tch::{Device, Kind, Tensor};
 
 use super::Result;
@@ -180,7 +180,6 @@ impl Projector {
                 Projection::Pooled(loader.norm(norm)?, Linear { weight, bias: None })
             }
             spec::Projection::Mlp([up, down]) => Projection::Mlp([loader.linear(up)?, loader.linear(down)?]),
-            other => unreachable!("the encoder has no such projection: {other:?}"),
         };
         Ok(Self { layer: spec.layer, norm: loader.norm(&spec.norm)?, projection })
     }

@@ -3,13 +3,11 @@
 
 use std::ops::{ControlFlow, Range};
 
-use millrace_model::bench::row;
+use millrace_model::bench::greedy_row;
 use millrace_model::checksum::{ChecksumConfig, ChecksumEngine};
-use millrace_model::{Compute, Dtype, ModelEngine};
-use millrace_types::engine::{
-    Engine, EngineError, OnLayer, RowOptions, RowResult, Sampled, Step, StepInput, StepOutput, step_by_execute,
-};
-use millrace_types::speculate::Speculation;
+use millrace_model::{Compute, ModelEngine};
+use millrace_types::engine::{Engine, EngineError, EngineInfo, OnLayer, StepInput, StepOutput};
+use millrace_types::layout::Dtype;
 use tch::Device;
 
 use crate::support::{each, in_tensors, load, settings, small, tiny};
@@ -30,12 +28,12 @@ fn cancel(engine: &mut dyn Engine, mut step: StepInput, layer: u16) {
 }
 
 /// One row for each sequence, with these positions.
-fn step(positions: &[Range<usize>]) -> Step {
+fn step(positions: &[Range<usize>]) -> StepInput {
     let row = |(sequence, positions): (usize, &Range<usize>)| {
         let tokens: Vec<u32> = positions.clone().map(|at| (at * 37 + sequence * 11) as u32 % 200).collect();
-        row(&tokens, positions.start, sequence * BLOCKS..(sequence + 1) * BLOCKS)
+        greedy_row(&tokens, positions.start, sequence * BLOCKS..(sequence + 1) * BLOCKS)
     };
-    Step { rows: positions.iter().enumerate().map(row).collect() }
+    StepInput::new(positions.iter().enumerate().map(row).collect())
 }
 
 /// The logits of two steps, the first of which is cancelled once after `layer`. It has a decode row, a chunk that starts inside a
@@ -48,7 +46,7 @@ fn logits_bits(engine: &mut ModelEngine, layer: Option<u16>) -> Vec<u32> {
     engine.logits(&step(&[0..3, 0..13, 0..16]), &mut |_| ()).unwrap();
     let first = step(&[3..4, 13..35, 16..19, 0..5]);
     if let Some(layer) = layer {
-        cancel(engine, first.clone().into(), layer);
+        cancel(engine, first.clone(), layer);
         assert!(pages().all(|(slot, layer)| slab.try_seize(slot, layer).is_some()), "a page is still locked");
     }
     let logits = [first, step(&[4..5, 35..36, 19..20, 5..6])].map(|step| engine.logits(&step, &mut |_| ()).unwrap());
@@ -68,7 +66,7 @@ fn a_cancelled_step_computes_no_further_layer() {
     let config = ChecksumConfig { layout: model.layout(), vocab: 200, max_positions: 100, token_delay: Default::default() };
     let ((mut checksum, checksum_slab), model_slab) = (ChecksumEngine::new(config, BLOCKS).unwrap(), model.slab().clone());
     for (engine, slab) in [(&mut model as &mut dyn Engine, model_slab), (&mut checksum, checksum_slab)] {
-        cancel(engine, Step { rows: vec![row(&[1, 2, 3], 0, [0])] }.into(), 0);
+        cancel(engine, StepInput::new(vec![greedy_row(&[1, 2, 3], 0, [0])]), 0);
         assert_eq!([0, 1].map(|layer| slab.read(0, layer).iter().any(|byte| *byte != 0)), [true, false]);
     }
 }
@@ -80,26 +78,13 @@ pub struct Interrupted {
 }
 
 impl Engine for Interrupted {
+    fn info(&self) -> EngineInfo {
+        self.engine.info()
+    }
+
     fn execute(&mut self, step: StepInput, on_layer: &mut OnLayer) -> Result<StepOutput, EngineError> {
         cancel(self.engine.as_mut(), step.clone(), self.layers.next().unwrap());
         self.engine.execute(step, on_layer)
-    }
-
-    fn step(&mut self, step: &Step, on_layer: &mut dyn FnMut(u16)) -> Result<Vec<Sampled>, EngineError> {
-        Ok(step_by_execute(self, step, &[], on_layer)?.0)
-    }
-
-    fn step_with(
-        &mut self,
-        step: &Step,
-        options: &[RowOptions],
-        on_layer: &mut dyn FnMut(u16),
-    ) -> Result<(Vec<Sampled>, Vec<RowResult>), EngineError> {
-        step_by_execute(self, step, options, on_layer)
-    }
-
-    fn speculation(&self) -> Speculation {
-        self.engine.speculation()
     }
 }
 

@@ -1,6 +1,7 @@
 //! The checksum engine: chunks and company change nothing; one wrong cell changes the answer.
 #![allow(clippy::unwrap_used)]
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,9 +9,11 @@ use millrace_kernels::KvSlab;
 use millrace_kernels::slab::SlabShape;
 use millrace_model::bench;
 use millrace_model::checksum::{ChecksumConfig, ChecksumEngine, RESERVED_TOKENS};
-use millrace_types::engine::{Engine, Row, Step};
+use millrace_types::engine::{Engine, EngineError, StepInput, StepRow};
 use millrace_types::ids::TokenId;
 use millrace_types::layout::{KvDtype, KvLayout, KvParts, Windows};
+
+use crate::support::execute;
 
 const LAYOUT: KvLayout =
     KvLayout { layers: 3, parts: KvParts::KeysValues, kv_heads: 2, head_dim: 6, block_tokens: 4, dtype: KvDtype::Bf16 };
@@ -24,20 +27,26 @@ fn engine_of(layout: KvLayout, vocab: u32) -> (ChecksumEngine, Arc<KvSlab>) {
     ChecksumEngine::new(config, 40).unwrap()
 }
 
-fn row(tokens: &[TokenId], start: usize, table: &[usize]) -> Row {
-    bench::row(tokens, start, table.iter().copied())
+fn row(tokens: &[TokenId], start: usize, table: &[usize]) -> StepRow {
+    bench::greedy_row(tokens, start, table.iter().copied())
+}
+
+/// The token of a step that has only this row.
+fn sample(engine: &mut ChecksumEngine, row: StepRow) -> Result<TokenId, EngineError> {
+    let output = execute(engine, StepInput::new(vec![row]))?;
+    Ok(output.rows[0].token.as_ref().unwrap().id)
 }
 
 /// Computes `prompt` in chunks, then `count` tokens.
 fn answer(engine: &mut ChecksumEngine, prompt: &[TokenId], chunk: usize, count: usize, table: &[usize]) -> Vec<TokenId> {
-    let mut drawn = Vec::new();
+    let mut first = None;
     for (index, tokens) in prompt.chunks(chunk).enumerate() {
-        drawn = engine.step(&Step { rows: vec![row(tokens, index * chunk, table)] }, &mut |_| ()).unwrap();
+        first = Some(sample(engine, row(tokens, index * chunk, table)).unwrap());
     }
-    let mut tokens = vec![drawn[0].token];
+    let mut tokens = vec![first.unwrap()];
     while tokens.len() < count {
-        let step = Step { rows: vec![row(&tokens[tokens.len() - 1..], prompt.len() + tokens.len() - 1, table)] };
-        tokens.push(engine.step(&step, &mut |_| ()).unwrap()[0].token);
+        let next = row(&tokens[tokens.len() - 1..], prompt.len() + tokens.len() - 1, table);
+        tokens.push(sample(engine, next).unwrap());
     }
     tokens
 }
@@ -54,8 +63,12 @@ fn chunks_slots_and_company_change_nothing() {
     }
     let rows = vec![row(&[5, 6], 0, &[20]), row(&PROMPT, 0, &[21, 22, 23])];
     let mut layers = Vec::new();
-    let both = engine.step(&Step { rows }, &mut |layer| layers.push(layer)).unwrap();
-    assert_eq!((both[1].token, layers), (want[0], vec![0, 1, 2]));
+    let mut on_layer = |layer| {
+        layers.push(layer);
+        ControlFlow::Continue(())
+    };
+    let both = engine.execute(StepInput::new(rows), &mut on_layer).unwrap().token_ids();
+    assert_eq!((both[1], layers), (want[0], vec![0, 1, 2]));
 }
 
 #[test]
@@ -69,20 +82,20 @@ fn every_byte_counts(dtype: KvDtype) {
     let (mut engine, slab) = engine_of(KvLayout { dtype, ..LAYOUT }, u32::MAX);
     let want = answer(&mut engine, &PROMPT, 11, 1, &table)[0];
     let next = row(&[want], 11, &table);
-    let good = engine.step(&Step { rows: vec![next.clone()] }, &mut |_| ()).unwrap()[0].token;
+    let good = sample(&mut engine, next.clone()).unwrap();
     for block in 0..2 {
         for layer in 0..3 {
             for byte in 0..slab.cell_bytes() {
                 slab.write(block, layer)[byte] ^= 1;
-                let bad = engine.step(&Step { rows: vec![next.clone()] }, &mut |_| ()).unwrap()[0].token;
+                let bad = sample(&mut engine, next.clone()).unwrap();
                 assert_ne!(bad, good, "block {block}, layer {layer}, byte {byte}");
                 slab.write(block, layer)[byte] ^= 1;
             }
         }
     }
     let swapped = row(&[want], 11, &[1, 0, 2, 3]);
-    assert_ne!(engine.step(&Step { rows: vec![swapped] }, &mut |_| ()).unwrap()[0].token, good);
-    assert_eq!(engine.step(&Step { rows: vec![next] }, &mut |_| ()).unwrap()[0].token, good);
+    assert_ne!(sample(&mut engine, swapped).unwrap(), good);
+    assert_eq!(sample(&mut engine, next).unwrap(), good);
 }
 
 #[test]
@@ -99,8 +112,8 @@ fn a_moved_block_goes_on_with_the_same_tokens() {
     let mut tokens = first;
     while tokens.len() < want.len() {
         let at = PROMPT.len() + tokens.len() - 1;
-        let step = Step { rows: vec![row(&tokens[tokens.len() - 1..], at, &[30, 31, 32, 8, 9])] };
-        tokens.push(there.step(&step, &mut |_| ()).unwrap()[0].token);
+        let next = row(&tokens[tokens.len() - 1..], at, &[30, 31, 32, 8, 9]);
+        tokens.push(sample(&mut there, next).unwrap());
     }
     assert_eq!(tokens, want);
 }
@@ -108,9 +121,9 @@ fn a_moved_block_goes_on_with_the_same_tokens() {
 #[test]
 fn a_wrong_row_is_an_error() {
     let (mut engine, _) = engine();
-    assert!(engine.step(&Step { rows: vec![row(&[1], 4, &[0])] }, &mut |_| ()).is_err());
-    assert!(engine.step(&Step { rows: vec![row(&[50_000], 0, &[0])] }, &mut |_| ()).is_err());
-    assert!(engine.step(&Step { rows: vec![row(&[1], 100, &[0; 30])] }, &mut |_| ()).is_err());
+    assert!(sample(&mut engine, row(&[1], 4, &[0])).is_err());
+    assert!(sample(&mut engine, row(&[50_000], 0, &[0])).is_err());
+    assert!(sample(&mut engine, row(&[1], 100, &[0; 30])).is_err());
 }
 
 #[test]
@@ -127,8 +140,8 @@ fn a_window_or_a_state_matters_only_where_the_next_token_reads_it() {
         for (spoiled, chunk) in [1, 3, 4, 7].into_iter().enumerate() {
             assert_eq!(answer(&mut engine, &prompt, chunk, 1, &table), want);
             slab.write(spoiled, 0)[0] ^= 1;
-            let resumed = engine.step(&Step { rows: vec![row(&prompt[16..], 16, &table)] }, &mut |_| ()).unwrap();
-            assert_eq!(resumed[0].token != want[0], read_blocks.contains(&spoiled), "block {spoiled}");
+            let resumed = sample(&mut engine, row(&prompt[16..], 16, &table)).unwrap();
+            assert_eq!(resumed != want[0], read_blocks.contains(&spoiled), "block {spoiled}");
         }
     }
 }

@@ -3,9 +3,11 @@
 
 use std::path::{Path, PathBuf};
 
-use millrace_model::{Compute, Dtype, KvDtype, ModelEngine, Settings, Switch, bench};
-use millrace_types::engine::{Engine, Row, Step};
+use millrace_model::{Compute, ModelEngine, Settings, bench};
+use millrace_options::Switch;
+use millrace_types::engine::{StepInput, StepRow};
 use millrace_types::ids::TokenId;
+use millrace_types::layout::{Dtype, KvDtype};
 
 use crate::support::{load, repository, settings, small};
 
@@ -31,8 +33,8 @@ fn engine(model: &Path, (dtype, kv_dtype): Types, threads: usize) -> ModelEngine
 }
 
 /// Row `index` of a step: `tokens` from position `start` on, in slots of its own.
-fn row(index: usize, tokens: &[TokenId], start: usize) -> Row {
-    bench::row(tokens, start, index * BLOCKS..(index + 1) * BLOCKS)
+fn row(index: usize, tokens: &[TokenId], start: usize) -> StepRow {
+    bench::greedy_row(tokens, start, index * BLOCKS..(index + 1) * BLOCKS)
 }
 
 fn prompt(index: usize, len: usize, vocab: usize) -> Vec<TokenId> {
@@ -46,8 +48,8 @@ fn bits(logits: &[f32]) -> Vec<u32> {
 /// Logits of the last prompt token and of one more token, alone and in one chunk.
 fn alone(engine: &mut ModelEngine, index: usize, tokens: &[TokenId]) -> [Vec<u32>; 2] {
     let (last, before) = tokens.split_last().unwrap();
-    let first = engine.logits(&Step { rows: vec![row(index, before, 0)] }, &mut |_| ()).unwrap();
-    let second = engine.logits(&Step { rows: vec![row(index, &[*last], before.len())] }, &mut |_| ()).unwrap();
+    let first = engine.logits(&StepInput::new(vec![row(index, before, 0)]), &mut |_| ()).unwrap();
+    let second = engine.logits(&StepInput::new(vec![row(index, &[*last], before.len())]), &mut |_| ()).unwrap();
     [bits(&first), bits(&second)]
 }
 
@@ -58,11 +60,11 @@ fn together(engine: &mut ModelEngine, tokens: &[TokenId], neighbours: usize, cut
     let others = |start: usize, len: usize| {
         (1..=neighbours).map(move |i| row(i, &prompt(i, 100, vocab)[start..start + len * (1 + i % 2)], start))
     };
-    engine.step(&Step { rows: others(0, 20).chain([row(0, &before[..cut], 0)]).collect() }, &mut |_| ()).unwrap();
-    let rows: Vec<Row> = [row(0, &before[cut..], cut)].into_iter().chain(others(20, 10)).collect();
-    let first = engine.logits(&Step { rows }, &mut |_| ()).unwrap();
-    let rows: Vec<Row> = others(30, 1).chain([row(0, &[*last], before.len())]).collect();
-    let second = engine.logits(&Step { rows }, &mut |_| ()).unwrap();
+    crate::support::execute(engine, StepInput::new(others(0, 20).chain([row(0, &before[..cut], 0)]).collect())).unwrap();
+    let rows: Vec<StepRow> = [row(0, &before[cut..], cut)].into_iter().chain(others(20, 10)).collect();
+    let first = engine.logits(&StepInput::new(rows), &mut |_| ()).unwrap();
+    let rows: Vec<StepRow> = others(30, 1).chain([row(0, &[*last], before.len())]).collect();
+    let second = engine.logits(&StepInput::new(rows), &mut |_| ()).unwrap();
     [bits(&first[..vocab]), bits(&second[neighbours * vocab..])]
 }
 
@@ -87,15 +89,15 @@ fn check_hits(model: &Path, types: Types) {
     let mut engine = engine(model, types, 2);
     let slab = engine.slab().clone();
     let (tokens, other) = (prompt(0, 70, engine.vocab()), prompt(1, 9, engine.vocab()));
-    let want = engine.logits(&Step { rows: vec![row(0, &tokens, 0)] }, &mut |_| ()).unwrap();
+    let want = engine.logits(&StepInput::new(vec![row(0, &tokens, 0)]), &mut |_| ()).unwrap();
     let first = [&tokens[..32], &other].concat();
     for (index, chunk) in first.chunks(7).enumerate() {
-        engine.step(&Step { rows: vec![row(1, chunk, index * 7)] }, &mut |_| ()).unwrap();
+        crate::support::execute(&mut engine, StepInput::new(vec![row(1, chunk, index * 7)])).unwrap();
     }
     let table = [&row(1, &[], 0).table[..2], &row(2, &[], 0).table[2..]].concat();
-    let on_hits = |start: usize, tokens: &[TokenId]| Row { table: table.clone(), ..row(2, tokens, start) };
-    engine.step(&Step { rows: vec![on_hits(32, &tokens[32..43])] }, &mut |_| ()).unwrap();
-    let got = engine.logits(&Step { rows: vec![on_hits(43, &tokens[43..])] }, &mut |_| ()).unwrap();
+    let on_hits = |start: usize, tokens: &[TokenId]| StepRow { table: table.clone(), ..row(2, tokens, start) };
+    crate::support::execute(&mut engine, StepInput::new(vec![on_hits(32, &tokens[32..43])])).unwrap();
+    let got = engine.logits(&StepInput::new(vec![on_hits(43, &tokens[43..])]), &mut |_| ()).unwrap();
     assert!(bits(&got) == bits(&want), "{} {types:?}: logits", model.display());
     for (block, slot) in table.iter().enumerate().take(4) {
         for layer in 0..slab.layers() {
@@ -119,14 +121,14 @@ fn check_shared_prefixes(model: &Path, types: Types) {
     for (index, (tokens, slots)) in (0..14).map(sequence).enumerate() {
         let (cached, last) = ([12, 6].iter().filter(|group| index % *group > 0).count() * 64, tokens.len() - 1);
         let row = |range: std::ops::Range<usize>| {
-            let own = bench::row(&tokens[range.clone()], range.start, slots.iter().copied());
-            Row { attempt: row(index, &[], 0).attempt, ..own }
+            let own = bench::greedy_row(&tokens[range.clone()], range.start, slots.iter().copied());
+            StepRow { attempt: row(index, &[], 0).attempt, ..own }
         };
-        engine.step(&Step { rows: vec![row(cached..last)] }, &mut |_| ()).unwrap();
-        want.extend(engine.logits(&Step { rows: vec![row(last..last + 1)] }, &mut |_| ()).unwrap());
+        crate::support::execute(&mut engine, StepInput::new(vec![row(cached..last)])).unwrap();
+        want.extend(engine.logits(&StepInput::new(vec![row(last..last + 1)]), &mut |_| ()).unwrap());
         rows.push(row(last..last + 1));
     }
-    let got = engine.logits(&Step { rows }, &mut |_| ()).unwrap();
+    let got = engine.logits(&StepInput::new(rows), &mut |_| ()).unwrap();
     assert!(bits(&got) == bits(&want), "{} {types:?}", model.display());
 }
 
@@ -165,10 +167,10 @@ fn layers_with_extras() {
 fn check_chunks(model: &Path, types: Types) {
     let mut engine = engine(model, types, 2);
     let [tokens, other] = [0, 1].map(|index| prompt(index, 77, engine.vocab()));
-    let (want, mut got) = (engine.logits(&Step { rows: vec![row(0, &tokens, 0)] }, &mut |_| ()).unwrap(), Vec::new());
+    let (want, mut got) = (engine.logits(&StepInput::new(vec![row(0, &tokens, 0)]), &mut |_| ()).unwrap(), Vec::new());
     for start in (0..77).step_by(7) {
         let rows = vec![row(1, &tokens[start..start + 7], start), row(2, &other[start..start + 7], start)];
-        got = engine.logits(&Step { rows }, &mut |_| ()).unwrap();
+        got = engine.logits(&StepInput::new(rows), &mut |_| ()).unwrap();
     }
     assert!(bits(&got[..want.len()]) == bits(&want), "{} {types:?}", model.display());
 }

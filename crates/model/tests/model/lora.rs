@@ -9,9 +9,11 @@ use std::path::{Path, PathBuf};
 
 use millrace_checkpoint::Checkpoint;
 use millrace_model::sampler::greedy;
-use millrace_model::{Compute, Dtype, ModelEngine, Switch};
+use millrace_model::{Compute, ModelEngine};
+use millrace_options::Switch;
 use millrace_types::engine::{Engine, RowOutput, StepInput, StepRow};
 use millrace_types::ids::{AttemptId, RequestId, Slot, TokenId};
+use millrace_types::layout::Dtype;
 use millrace_types::message::{Adapter, Options, Pooling, TOP_LOGPROBS_MAX};
 use serde_json::{Value, from_value};
 use tch::Device;
@@ -48,9 +50,7 @@ fn row(index: u32, tokens: &[TokenId], (start, end): (usize, usize), mut options
 }
 
 fn adapted(adapter: Option<&Adapter>) -> Options {
-    let mut options = Options::default();
-    options.adapter = adapter.cloned();
-    options
+    Options { adapter: adapter.cloned(), ..Options::default() }
 }
 
 fn execute(engine: &mut ModelEngine, rows: Vec<StepRow>) -> Vec<RowOutput> {
@@ -186,7 +186,7 @@ fn an_evicted_adapter_is_gone_and_changed_files_are_refused() {
     let (model, folder) = (data("tiny-llama-gqa-tied"), tempfile::tempdir().unwrap());
     let (checkpoint, mut engine) = (Checkpoint::open(&model).unwrap(), load(&model, settings(Dtype::F32, own_kernels())));
     adapter::write(&checkpoint, folder.path(), (2, 0.1), 1);
-    let (adapter, loader) = (adapter::load(&engine, folder.path()), engine.adapters().unwrap().loader);
+    let (adapter, loader) = (adapter::load(&engine, folder.path()), engine.info().adapters.unwrap().loader);
     loader.evict(adapter.digest);
     let step = StepInput::new(vec![row(0, &[5], (0, 1), adapted(Some(&adapter)))]);
     assert!(engine.execute(step, &mut |_| ControlFlow::Continue(())).unwrap_err().0.contains("not loaded"));

@@ -1,5 +1,4 @@
 //! Integration tests of `millrace-model`. `../memory.rs` is a separate executable because it measures peak process memory.
-#![allow(deprecated)]
 
 mod cancel;
 mod checksum;

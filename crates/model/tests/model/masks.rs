@@ -3,12 +3,13 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use millrace_checkpoint::GrammarSubject;
-use millrace_core::batch::{Batch, BatchConfig, SchedulerInput, SchedulerOutput};
 use millrace_model::sampler::greedy;
-use millrace_model::{Compute, Dtype, ModelEngine};
+use millrace_model::{Compute, ModelEngine};
+use millrace_scheduler::batch::{Batch, BatchConfig, SchedulerInput, SchedulerOutput};
 use millrace_types::engine::Engine;
 use millrace_types::identity::TenantKey;
 use millrace_types::ids::{AttemptId, ReplicaId, RequestId, Time, TokenId};
+use millrace_types::layout::Dtype;
 use millrace_types::message::{Assignment, Ticket};
 use millrace_types::sampling::Sampling;
 use millrace_types::speculate::Speculation;
@@ -155,10 +156,10 @@ fn serve(mut engine: ModelEngine, grammars: [&str; 3], masks: Masks) -> Served {
         batch.offload_masks();
         batch.enable_speculation(Speculation::new(4, 64));
     }
-    let (masker, mut now, mut answers, mut jobs) = (engine.masker().unwrap(), Time(0), [const { Vec::new() }; 3], Vec::new());
+    let (masker, mut now, mut answers, mut jobs) = (engine.info().masker.unwrap(), Time(0), [const { Vec::new() }; 3], Vec::new());
     let mut failures = Vec::new();
     for (index, grammar) in grammars.into_iter().enumerate() {
-        batch.feed(now, SchedulerInput::Add { assignment: request(index, grammar), keep_windows: false });
+        batch.feed(now, SchedulerInput::Add(request(index, grammar)));
     }
     while !batch.is_idle() {
         now = now.after(10_000);

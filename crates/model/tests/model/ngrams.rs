@@ -4,9 +4,10 @@
 use std::path::Path;
 
 use millrace_checkpoint::Checkpoint;
-use millrace_model::bench::row;
-use millrace_model::{Compute, Dtype, ModelEngine};
-use millrace_types::engine::Step;
+use millrace_model::bench::greedy_row;
+use millrace_model::{Compute, ModelEngine};
+use millrace_types::engine::StepInput;
+use millrace_types::layout::Dtype;
 use serde_json::{Value, json};
 use tch::Device;
 
@@ -79,7 +80,7 @@ fn a_table_in_fp8_gives_what_its_numbers_give_in_f32() {
     let golden = goldens(&model).remove(3);
     let logits = |mut engine: ModelEngine| {
         let table = 0..engine.layout().blocks(golden.prompt.len());
-        engine.logits(&Step { rows: vec![row(&golden.prompt, 0, table)] }, &mut |_| ()).unwrap()
+        engine.logits(&StepInput::new(vec![greedy_row(&golden.prompt, 0, table)]), &mut |_| ()).unwrap()
     };
     let on_cpu = |path: &Path| logits(load(path, settings(Dtype::F32, Compute::fixed(1))));
     let want = on_cpu(plain.path());

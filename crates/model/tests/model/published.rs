@@ -5,7 +5,9 @@
 use std::path::PathBuf;
 
 use millrace_checkpoint::Checkpoint;
-use millrace_model::{Compute, Dtype, Switch};
+use millrace_model::Compute;
+use millrace_options::Switch;
+use millrace_types::layout::Dtype;
 use serde_json::Value;
 
 use crate::support::{LOGITS_TOLERANCE, Sequence, load, published, read_golden, repository, run, sequences, settings};

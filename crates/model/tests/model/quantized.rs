@@ -3,8 +3,10 @@
 
 use std::path::PathBuf;
 
-use millrace_model::compute::Weights;
-use millrace_model::{Compute, Dtype, Settings, Switch};
+use millrace_model::{Compute, Settings};
+use millrace_options::Switch;
+use millrace_options::Weights;
+use millrace_types::layout::Dtype;
 use tch::Device;
 
 use crate::support::{self, each, goldens, in_tensors, load, repository, run, sequences, settings};

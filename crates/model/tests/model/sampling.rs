@@ -1,13 +1,13 @@
 //! The CUDA decoder samples some rows itself and leaves others to the host. On LibTorch's CPU device, it must answer as the CPU decoder.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use millrace_core::batch::{Batch, BatchConfig, Input, Output};
 use millrace_model::sampler::greedy;
-use millrace_model::{Compute, Dtype, ModelEngine};
-use millrace_types::engine::Engine;
+use millrace_model::{Compute, ModelEngine};
+use millrace_scheduler::batch::{Batch, BatchConfig, SchedulerInput, SchedulerOutput};
 use millrace_types::identity::TenantKey;
 use millrace_types::ids::{AttemptId, ReplicaId, RequestId, Time, TokenId};
-use millrace_types::message::{Options, Ticket};
+use millrace_types::layout::Dtype;
+use millrace_types::message::{Assignment, Options, ScoredToken, Ticket};
 use millrace_types::sampling::Sampling;
 use millrace_types::speculate::Speculation;
 use tch::Device;
@@ -77,17 +77,24 @@ fn serve(mut engine: ModelEngine, draft_tokens: usize) -> (Vec<Vec<(TokenId, boo
             budget_us: u64::from(u32::MAX),
             trace: [0; 25],
         };
-        batch.add(now, ticket, options);
+        let mut assignment = Assignment::new(ticket);
+        assignment.options = options;
+        batch.feed(now, SchedulerInput::Add(assignment));
         answers.push(Vec::new());
     }
-    while let Some(step) = batch.next_step(now) {
-        let (sampled, results) = engine.step_with(&step, &batch.row_options(), &mut |_| ()).unwrap();
-        batch.row_results(results);
-        now = now.after(1_000);
-        batch.handle(now, Input::Stepped(Ok(sampled)));
-        while let Some(output) = batch.poll() {
-            if let Output::Token(out) = output {
-                answers[out.attempt.request.0 as usize].push((out.token, batch.take_scores(&out).is_some()));
+    while !batch.is_idle() {
+        batch.feed(now, SchedulerInput::Schedule);
+        while let Some(output) = batch.poll_output() {
+            match output {
+                SchedulerOutput::Step(step) => {
+                    let output = support::execute(&mut engine, step).unwrap();
+                    now = now.after(1_000);
+                    batch.feed(now, SchedulerInput::Stepped(Ok(output)));
+                }
+                SchedulerOutput::Token(ScoredToken { token, scores, .. }) => {
+                    answers[token.attempt.request.0 as usize].push((token.token, !scores.is_empty()));
+                }
+                other => assert!(matches!(other, SchedulerOutput::Block(_)), "{other:?}"),
             }
         }
     }

@@ -5,7 +5,9 @@
 
 use std::path::PathBuf;
 
-use millrace_model::{Compute, Dtype, ModelEngine, Settings, Switch};
+use millrace_model::{Compute, ModelEngine, Settings};
+use millrace_options::Switch;
+use millrace_types::layout::Dtype;
 
 use crate::support::{Golden, load, read_golden, repository, run, sequences, settings};
 

@@ -4,9 +4,10 @@
 use std::path::{Path, PathBuf};
 
 use millrace_checkpoint::Checkpoint;
-use millrace_model::bench::row;
-use millrace_model::{Compute, Dtype, KvDtype, ModelEngine, Settings};
-use millrace_types::engine::Step;
+use millrace_model::bench::greedy_row;
+use millrace_model::{Compute, ModelEngine, Settings};
+use millrace_types::engine::StepInput;
+use millrace_types::layout::{Dtype, KvDtype};
 use tch::Device;
 
 use crate::support::{check, drops_entries, goldens, in_tensors, load, relative_error, repository, run, sequences, settings};
@@ -30,13 +31,13 @@ fn entries_read(model: &Path, how: Settings, layer: usize, cache: usize) -> Vec<
     let placed = &map.of(layer)[cache];
     let entries = placed.cache.entries().unwrap();
     let (bytes, ratio) = (entries.bytes(map.dtype()), entries.tokens_per_entry);
-    engine.logits(&Step { rows: vec![row(&prompt[..cached], 0, table())] }, &mut |_| ()).unwrap();
+    engine.logits(&StepInput::new(vec![greedy_row(&prompt[..cached], 0, table())]), &mut |_| ()).unwrap();
     let is_read = |entry: usize| {
         let (slot, within) = (entry / placed.block_entries(), entry % placed.block_entries());
         let (page, at) = (placed.pages.start + within / placed.page_entries, within % placed.page_entries * bytes);
         let mut other = vec![0xff; bytes];
         engine.slab().write(slot, page)[at..at + bytes].swap_with_slice(&mut other);
-        let step = Step { rows: vec![row(&prompt[cached..=cached], cached, table())] };
+        let step = StepInput::new(vec![greedy_row(&prompt[cached..=cached], cached, table())]);
         let logits = engine.logits(&step, &mut |_| ()).unwrap();
         engine.slab().write(slot, page)[at..at + bytes].swap_with_slice(&mut other);
         logits[0].is_nan()
@@ -115,7 +116,7 @@ mod slow {
     fn logits_along(engine: &mut ModelEngine, prompt: &[u32]) -> Vec<Vec<f32>> {
         let (chunked, blocks) = (prompt.len() - 4, engine.layout().blocks(prompt.len()));
         let starts: Vec<usize> = (0..chunked).step_by(64).chain(chunked..=prompt.len()).collect();
-        let step = |at: &[usize]| Step { rows: vec![row(&prompt[at[0]..at[1]], at[0], 0..blocks)] };
+        let step = |at: &[usize]| StepInput::new(vec![greedy_row(&prompt[at[0]..at[1]], at[0], 0..blocks)]);
         starts.windows(2).map(|at| engine.logits(&step(at), &mut |_| ()).unwrap()).collect()
     }
 

@@ -5,19 +5,20 @@ use std::path::Path;
 
 use clap::Parser;
 use millrace_checkpoint::Checkpoint;
-use millrace_core::batch::{Batch, BatchConfig, Input, Output};
 use millrace_model::args::ComputeArgs;
 use millrace_model::open::{ModelOptions, Opened};
+use millrace_model::pool_size::PoolError;
 use millrace_model::sampler::greedy;
-use millrace_model::{Dtype, ModelError};
+use millrace_scheduler::batch::{Batch, BatchConfig, SchedulerInput, SchedulerOutput};
 use millrace_types::identity::TenantKey;
 use millrace_types::ids::{AttemptId, ReplicaId, RequestId, Time, TokenId};
-use millrace_types::message::{Options, Scores, Ticket};
+use millrace_types::layout::Dtype;
+use millrace_types::message::{Assignment, Options, ScoredToken, Scores, Ticket};
 use millrace_types::sampling::Sampling;
 use millrace_types::speculate::SpeculationStats;
 
 use crate::cancel::Interrupted;
-use crate::support::{each, goldens, published, repository, small, tiny};
+use crate::support::{each, execute, goldens, published, repository, small, tiny};
 
 const SLOTS: usize = 64;
 const OFF: [&str; 2] = ["--speculative-tokens", "0"];
@@ -25,12 +26,13 @@ const OFF: [&str; 2] = ["--speculative-tokens", "0"];
 #[derive(Parser)]
 struct Flags {
     #[command(flatten)]
-    compute: ComputeArgs,
+    engine: millrace_options::EngineFlags,
 }
 
-fn open(model: &Path, dtype: Dtype, flags: &[&str]) -> Result<Opened, ModelError> {
+fn open(model: &Path, dtype: Dtype, flags: &[&str]) -> Result<Opened, PoolError> {
     let flags = Flags::parse_from(["node", "--libtorch-above", "never"].iter().chain(flags));
-    flags.compute.open(&ModelOptions { path: model, name: None, dtype, block_tokens: 16, slots: SLOTS }, 1)
+    ComputeArgs::from(flags.engine)
+        .open_unsized(&ModelOptions { path: model, name: None, dtype, block_tokens: 16, slots: SLOTS }, 1)
 }
 
 struct Request {
@@ -39,7 +41,7 @@ struct Request {
     options: Options,
 }
 
-type Answer = Vec<(TokenId, f32, Option<Scores>)>;
+type Answer = Vec<(TokenId, f32, Scores)>;
 
 /// Runs one request on an empty pool. Every step takes the same time, so drafts are as long as their chances allow.
 fn run(opened: &mut Opened, request: &Request) -> (Answer, SpeculationStats) {
@@ -54,7 +56,7 @@ fn run(opened: &mut Opened, request: &Request) -> (Answer, SpeculationStats) {
         waiting_max: 1,
         fingerprint: opened.identity.fingerprint(),
     });
-    batch.enable_speculation(opened.engine.speculation());
+    batch.enable_speculation(opened.engine.info().speculation);
     let ticket = Ticket {
         attempt: AttemptId { request: RequestId(1), attempt: 0 },
         gateway: ReplicaId(1),
@@ -68,16 +70,20 @@ fn run(opened: &mut Opened, request: &Request) -> (Answer, SpeculationStats) {
         trace: [0; 25],
     };
     let (mut now, mut answer) = (Time(0), Vec::new());
-    batch.add(now, ticket, request.options.clone());
-    while let Some(step) = batch.next_step(now) {
-        let (sampled, results) = opened.engine.step_with(&step, &batch.row_options(), &mut |_| ()).unwrap();
-        batch.row_results(results);
-        now = now.after(1_000);
-        batch.handle(now, Input::Stepped(Ok(sampled)));
-        while let Some(output) = batch.poll() {
+    let mut assignment = Assignment::new(ticket);
+    assignment.options = request.options.clone();
+    batch.feed(now, SchedulerInput::Add(assignment));
+    while !batch.is_idle() {
+        batch.feed(now, SchedulerInput::Schedule);
+        while let Some(output) = batch.poll_output() {
             match output {
-                Output::Token(out) => answer.push((out.token, out.logprob, batch.take_scores(&out))),
-                other => assert!(matches!(other, Output::Block(_)), "{other:?}"),
+                SchedulerOutput::Step(step) => {
+                    let output = execute(opened.engine.as_mut(), step).unwrap();
+                    now = now.after(1_000);
+                    batch.feed(now, SchedulerInput::Stepped(Ok(output)));
+                }
+                SchedulerOutput::Token(ScoredToken { token, scores, .. }) => answer.push((token.token, token.logprob, scores)),
+                other => assert!(matches!(other, SchedulerOutput::Block(_)), "{other:?}"),
             }
         }
     }
@@ -99,7 +105,7 @@ fn requests(prompt: &[TokenId], max_new: u32) -> [Request; 3] {
 /// The model drafts for itself, so that most drafts are accepted; the lookup supplies wrong ones.
 #[test]
 fn models_give_the_same_bits_with_drafts() {
-    let speculates = |model: &std::path::PathBuf| Checkpoint::open(model).unwrap().extras().indexing.is_none();
+    let speculates = |model: &std::path::PathBuf| Checkpoint::open(model).unwrap().config.attention.indexing.is_none();
     each(tiny::sample().into_iter().filter(speculates).collect(), |model| {
         let mut plain = open(model, Dtype::F32, &OFF).unwrap();
         let mut fast = open(model, Dtype::F32, &["--draft-model", model.to_str().unwrap()]).unwrap();

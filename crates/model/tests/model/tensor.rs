@@ -3,12 +3,13 @@
 #![allow(clippy::unwrap_used)]
 
 use millrace_checkpoint::Checkpoint;
-use millrace_model::bench::row;
-use millrace_model::compute::Weights;
-use millrace_model::{Compute, Dtype, ModelEngine, Settings};
+use millrace_model::bench::greedy_row;
+use millrace_model::{Compute, ModelEngine, Settings};
+use millrace_options::Weights;
 use millrace_types::device::Prefetch;
-use millrace_types::engine::{Engine, Step};
+use millrace_types::engine::StepInput;
 use millrace_types::ids::{AttemptId, Slot};
+use millrace_types::layout::Dtype;
 use tch::Device;
 
 use crate::support::{self, each, in_tensors, settings, tiny};
@@ -21,15 +22,14 @@ fn rows_of_one_sequence_may_share_a_step() {
 #[test]
 fn a_prefetch_spares_the_step_its_upload_unless_the_block_changes() {
     let checkpoint = Checkpoint::open(&support::small()).unwrap();
-    let mut engine = ModelEngine::with_device_blocks(&checkpoint, settings(Dtype::F32, Compute::fixed(1)), 4).unwrap();
+    let mut engine = ModelEngine::with_cuda_backend(&checkpoint, settings(Dtype::F32, Compute::fixed(1)), 4).unwrap();
     let (slab, block_bytes) = (engine.slab().clone(), engine.layout().block_bytes() as u64);
-    let uploads = |engine: &mut ModelEngine, step: Step| {
-        engine.logits(&step, &mut |_| ()).unwrap();
-        let report = engine.device_report().unwrap();
+    let uploads = |engine: &mut ModelEngine, step: StepInput| {
+        let report = support::execute(engine, step).unwrap().device.unwrap();
         (report.uploaded_bytes / block_bytes, report.prefetched.len())
     };
-    engine.prefetch(vec![Prefetch::new(AttemptId::default(), vec![Slot(200), Slot(100)])]);
-    assert_eq!(uploads(&mut engine, one_row(vec![1], 0, &[9])), (2, 1));
+    let prefetches = vec![Prefetch::new(AttemptId::default(), vec![Slot(200), Slot(100)])];
+    assert_eq!(uploads(&mut engine, StepInput { prefetches, ..one_row(vec![1], 0, &[9]) }), (2, 1));
     assert_eq!(uploads(&mut engine, one_row(vec![1], 20, &[200, 100])), (2, 0));
     drop(slab.write(200, 0));
     assert_eq!(uploads(&mut engine, one_row(vec![1], 21, &[200, 100])), (3, 0));
@@ -41,8 +41,8 @@ fn small() -> ModelEngine {
     in_tensors(&support::small(), Device::Cpu, Dtype::F32)
 }
 
-fn one_row(tokens: Vec<u32>, start: usize, table: &[usize]) -> Step {
-    Step { rows: vec![row(&tokens, start, table.iter().copied())] }
+fn one_row(tokens: Vec<u32>, start: usize, table: &[usize]) -> StepInput {
+    StepInput::new(vec![greedy_row(&tokens, start, table.iter().copied())])
 }
 
 #[test]
@@ -111,7 +111,9 @@ fn a_cell_that_is_lent_is_waited_for() {
 #[test]
 fn what_a_device_does_not_do_is_refused() {
     let checkpoint = Checkpoint::open(&support::small()).unwrap();
-    let load = |settings| ModelEngine::in_tensors(&checkpoint, settings).map(|_| ()).unwrap_err().to_string();
+    let load = |settings: Settings| {
+        ModelEngine::with_cuda_backend(&checkpoint, settings, settings.slots).map(|_| ()).unwrap_err().to_string()
+    };
     let of = |dtype, compute| load(settings(dtype, compute));
     assert!(of(Dtype::Bf16, Compute { batch_invariant: true, ..Compute::fixed(1) }).contains("batch-invariant"));
     assert!(of(Dtype::Bf16, Compute { weights: Weights::Q8_0, ..Compute::fixed(1) }).contains("q8_0"));

@@ -4,10 +4,12 @@
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use millrace_checkpoint::Checkpoint;
-use millrace_model::bench::row;
-use millrace_model::compute::Weights;
-use millrace_model::{Compute, Dtype, KvDtype, ModelEngine, ModelError, Settings, Switch};
-use millrace_types::engine::{Engine, Row, Step};
+use millrace_model::bench::greedy_row;
+use millrace_model::{Compute, ModelEngine, ModelError, Settings};
+use millrace_options::Switch;
+use millrace_options::Weights;
+use millrace_types::engine::{Engine, StepInput, StepRow};
+use millrace_types::layout::{Dtype, KvDtype};
 
 use crate::support::{self, SLOTS, Sequence, check, each, goldens, load, relative_error, run, sequences, settings, small, tiny};
 
@@ -78,24 +80,24 @@ fn files_of_llama_cpp_give_the_reference_answers() {
 #[test]
 fn a_recurrent_state_is_not_rewound() {
     let mut engine = load(&support::repository().join("tests/data/tiny-qwen3-5"), fixed(Dtype::F32));
-    engine.step(&Step { rows: vec![row(&[5; 9], 0, [0])] }, &mut |_| ()).unwrap();
-    let error = engine.step(&Step { rows: vec![row(&[5], 8, [0])] }, &mut |_| ()).unwrap_err().to_string();
+    support::execute(&mut engine, StepInput::new(vec![greedy_row(&[5; 9], 0, [0])])).unwrap();
+    let error = support::execute(&mut engine, StepInput::new(vec![greedy_row(&[5], 8, [0])])).unwrap_err().to_string();
     assert!(error.contains("starts at position 8, but its recurrent state is that of position 9"), "{error}");
 }
 
 #[test]
 fn wrong_steps_are_errors_and_the_engine_lives_on() {
     let mut engine = load(&small(), fixed(Dtype::F32));
-    assert_eq!(engine.step(&Step::default(), &mut |_| ()).unwrap(), []);
-    let mut refuse = |row: Row, word: &str| {
-        let error = engine.step(&Step { rows: vec![row] }, &mut |_| panic!("nothing is computed")).unwrap_err();
+    assert_eq!(support::execute(&mut engine, StepInput::default()).unwrap().rows, []);
+    let mut refuse = |row: StepRow, word: &str| {
+        let error = engine.execute(StepInput::new(vec![row]), &mut |_| panic!("nothing is computed")).unwrap_err();
         assert!(error.to_string().contains(word), "{error}");
     };
-    refuse(row(&[300], 0, [0]), "token 300");
-    refuse(row(&[], 0, [0]), "no tokens");
-    refuse(row(&[1; 17], 0, [0]), "table of 1");
-    refuse(row(&[1], 0, [SLOTS]), "slot 256");
-    refuse(row(&[1], 512, [0]), "position 513");
+    refuse(greedy_row(&[300], 0, [0]), "token 300");
+    refuse(greedy_row(&[], 0, [0]), "no tokens");
+    refuse(greedy_row(&[1; 17], 0, [0]), "table of 1");
+    refuse(greedy_row(&[1], 0, [SLOTS]), "slot 256");
+    refuse(greedy_row(&[1], 512, [0]), "position 513");
     let mut good = sequences(&goldens(&small())[1..2], &engine);
     run(&mut engine, &mut good, 64);
     check(&good[0], "after wrong steps");

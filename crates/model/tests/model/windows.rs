@@ -1,17 +1,19 @@
 //! Which pages of sliding-window and recurrent layers a step reads, and when.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+use millrace_model::bench::greedy_row;
 use millrace_model::sampler::greedy;
-use millrace_model::{Compute, Dtype, ModelEngine};
-use millrace_types::engine::{Engine, Row, Step};
+use millrace_model::{Compute, ModelEngine};
+use millrace_types::engine::{Engine, StepInput, StepRow};
 use millrace_types::ids::{AttemptId, Slot, TokenId};
+use millrace_types::layout::Dtype;
 use tch::Device;
 
 use crate::support::{goldens, in_tensors, load, repository, settings};
 
 /// The logits after each chunk of a prompt. With `spoil`, every page that the scheduler may drop is full of NaNs.
 fn logits(engine: &mut ModelEngine, prompt: &[TokenId], spoil: bool) -> Vec<f32> {
-    let (windows, table): (_, Vec<Slot>) = (engine.windows().unwrap(), (0..16).map(Slot).collect());
+    let (windows, table): (_, Vec<Slot>) = (engine.info().windows.unwrap(), (0..16).map(Slot).collect());
     let (mut all, mut start) = (Vec::new(), 0);
     for tokens in [40, 1, 7, 16, 1, 1, 30, 1, 3] {
         let windowed = (0..windows.layers().len()).filter(|layer| spoil && windows.layers()[*layer]);
@@ -19,9 +21,9 @@ fn logits(engine: &mut ModelEngine, prompt: &[TokenId], spoil: bool) -> Vec<f32>
             (0..windows.first_needed(start)).for_each(|slot| engine.slab().write(slot, layer).fill(0xff));
         }
         let (attempt, tokens) = (AttemptId::default(), prompt[start..start + tokens].to_vec());
-        let row = Row { attempt, tokens, start: start as u32, table: table.clone(), sample: Some(greedy()) };
+        let row = StepRow { sample: Some(greedy()), ..StepRow::new(attempt, tokens, start as u32, table.clone()) };
         start = row.end() as usize;
-        all.extend(engine.logits(&Step { rows: vec![row] }, &mut |_| ()).unwrap());
+        all.extend(engine.logits(&StepInput::new(vec![row]), &mut |_| ()).unwrap());
     }
     all
 }
@@ -47,15 +49,11 @@ fn logits_beside_a_load(engine: &mut ModelEngine, is_late: bool) -> Vec<f32> {
     let blocks = layout.blocks(64);
     let history = blocks * usize::from(layout.block_tokens);
     let prompt = Vec::from_iter((0..history as TokenId + 36).map(|at| 3 + at * at % 97));
-    let step = |tokens: std::ops::Range<usize>| {
-        let (attempt, table) = (AttemptId::default(), (0..16).map(Slot).collect());
-        let row = Row { attempt, start: tokens.start as u32, tokens: prompt[tokens].to_vec(), table, sample: Some(greedy()) };
-        Step { rows: vec![row] }
-    };
+    let step = |tokens: std::ops::Range<usize>| StepInput::new(vec![greedy_row(&prompt[tokens.clone()], tokens.start, 0..16)]);
     engine.logits(&step(0..history), &mut |_| ()).unwrap();
     let pages = usize::from(layout.layers);
     let stored = Vec::from_iter((0..pages).map(|page| Vec::from_iter((0..blocks).map(|slot| slab.read(slot, page).to_vec()))));
-    let ahead = usize::from(engine.layer_pages_max());
+    let ahead = usize::from(engine.info().layer_pages_max);
     let first_late = if is_late { ahead } else { pages };
     for page in first_late..pages {
         for slot in 0..blocks {
@@ -78,7 +76,7 @@ fn a_layer_with_a_window_or_a_state_reads_its_pages_only_after_those_before_are_
     for name in windowed.into_iter().chain(recurrent).chain(["tiny-glm5-next", "tiny-qwen4-moe-multimodal"]) {
         let model = repository().join("tests/data").join(name);
         let mut engine = load(&model, settings(Dtype::F32, Compute::fixed(2)));
-        assert!(engine.reads_by_layer(), "{name}");
+        assert!(engine.info().reads_by_layer, "{name}");
         let whole = logits_beside_a_load(&mut engine, false);
         assert!(logits_beside_a_load(&mut engine, true) == whole, "{name}");
     }

@@ -35,7 +35,7 @@ pub fn write(checkpoint: &Checkpoint, folder: &Path, (rank, size): (usize, f32),
 /// Loads the adapter in `folder` into an engine.
 pub fn load(engine: &dyn Engine, folder: &Path) -> Adapter {
     let adapter = LoraAdapter::open(folder.to_str().unwrap(), &|_| ()).unwrap().named("adapter");
-    engine.adapters().unwrap().loader.load(&adapter).unwrap();
+    engine.info().adapters.unwrap().loader.load(&adapter).unwrap();
     adapter
 }
 

@@ -1,18 +1,20 @@
 //! What the golden tests and `gpu-check` share: the reference rows, a small scheduler that drives an engine through them, hand-overs between two
 //! engines, and what every way to compute must pass.
-#![allow(dead_code, deprecated, missing_docs, clippy::unwrap_used)]
+#![allow(dead_code, missing_docs, clippy::unwrap_used)]
 
 #[path = "../../../../tests/data/tiny.rs"]
 pub mod tiny;
 
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use millrace_checkpoint::Checkpoint;
 use millrace_model::sampler::{draw, greedy};
-use millrace_model::{Compute, Dtype, ModelEngine, Settings};
+use millrace_model::{Compute, ModelEngine, Settings};
 use millrace_types::device::Prefetch;
-use millrace_types::engine::{Engine, Row, Step};
+use millrace_types::engine::{Engine, EngineError, StepInput, StepOutput, StepRow};
 use millrace_types::ids::{AttemptId, RequestId, Slot, TokenId};
+use millrace_types::layout::Dtype;
 use millrace_types::sampling::Sampling;
 use serde_json::Value;
 use tch::Device;
@@ -52,7 +54,8 @@ pub fn load(model: &Path, settings: Settings) -> ModelEngine {
 pub fn in_tensors(model: &Path, device: Device, dtype: Dtype) -> ModelEngine {
     // Tensors of these models are too small to share, and checks run side by side.
     tch::set_num_threads(1);
-    ModelEngine::in_tensors(&Checkpoint::open(model).unwrap(), Settings { device, ..settings(dtype, Compute::fixed(2)) }).unwrap()
+    let settings = Settings { device, ..settings(dtype, Compute::fixed(2)) };
+    ModelEngine::with_cuda_backend(&Checkpoint::open(model).unwrap(), settings, SLOTS).unwrap()
 }
 
 pub fn repository() -> PathBuf {
@@ -154,20 +157,15 @@ impl Sequence {
         self.output.len() == self.golden.output.len()
     }
 
-    fn row(&self, index: usize, chunk: usize) -> Row {
+    fn row(&self, index: usize, chunk: usize) -> StepRow {
         let tokens = match self.output.len() {
             0 => self.golden.prompt[self.done..].iter().copied().take(chunk).collect(),
             n if self.forced => vec![self.golden.output[n - 1]],
             n => vec![self.output[n - 1]],
         };
         let last = self.done + tokens.len() >= self.golden.prompt.len();
-        Row {
-            attempt: AttemptId { request: RequestId(index as u128), attempt: 0 },
-            tokens,
-            start: self.done as u32,
-            table: self.table.clone(),
-            sample: last.then(greedy),
-        }
+        let attempt = AttemptId { request: RequestId(index as u128), attempt: 0 };
+        StepRow { sample: last.then(greedy), ..StepRow::new(attempt, tokens, self.done as u32, self.table.clone()) }
     }
 }
 
@@ -180,14 +178,19 @@ pub fn sequences<'a>(goldens: impl IntoIterator<Item = &'a Golden>, engine: &Mod
 /// Runs all sequences together to their ends: each step has one row of each, a chunk or one token.
 pub fn run(engine: &mut ModelEngine, sequences: &mut [Sequence], chunk: usize) {
     while sequences.iter().any(|s| !s.finished()) {
-        advance(engine, sequences, chunk);
+        advance(engine, sequences, chunk, Vec::new());
     }
 }
 
+/// Computes a step that nothing cancels.
+pub fn execute(engine: &mut dyn Engine, step: StepInput) -> Result<StepOutput, EngineError> {
+    engine.execute(step, &mut |_| ControlFlow::Continue(()))
+}
+
 /// One step of [`run`].
-fn advance(engine: &mut ModelEngine, sequences: &mut [Sequence], chunk: usize) {
+fn advance(engine: &mut ModelEngine, sequences: &mut [Sequence], chunk: usize, prefetches: Vec<Prefetch>) {
     let live: Vec<usize> = (0..sequences.len()).filter(|&i| !sequences[i].finished()).collect();
-    let step = Step { rows: live.iter().map(|&i| sequences[i].row(i, chunk)).collect() };
+    let step = StepInput { rows: live.iter().map(|&i| sequences[i].row(i, chunk)).collect(), prefetches, repeatable: false };
     let mut layers = Vec::new();
     let logits = engine.logits(&step, &mut |layer| layers.push(layer)).unwrap();
     assert!(layers.iter().copied().eq(0..engine.layout().layers), "each layer is told once, in order: {layers:?}");
@@ -225,7 +228,7 @@ fn there_and_back<'a>(golden: &Golden, mut here: Side<'a>, mut there: Side<'a>, 
     let (table, done, output, logits_first) = (here.table.clone(), 0, vec![], vec![]);
     let mut sequence = [Sequence { golden: golden.clone(), table, done, output, logits_first, forced: false }];
     while !sequence[0].finished() {
-        advance(here.engine, &mut sequence, chunk);
+        advance(here.engine, &mut sequence, chunk, Vec::new());
         if !sequence[0].output.is_empty() {
             here.hand_over(sequence[0].done, &there);
             sequence[0].table = there.table.clone();
@@ -259,10 +262,10 @@ pub fn bf16_room(model: &Path) -> f32 {
 
 /// Whether an indexer leaves out some of the prompt.
 pub fn drops_entries(model: &Path, golden: &Golden) -> bool {
-    let extras = Checkpoint::open(model).unwrap().extras().clone();
-    let compressing = extras.compression.iter().flat_map(|compression| compression.layers.iter().flatten());
+    let config = Checkpoint::open(model).unwrap().config;
+    let compressing = config.layers.iter().filter_map(|layer| layer.compress);
     let entries = golden.prompt.len() / compressing.filter(|layer| layer.indexed).map(|layer| layer.ratio).min().unwrap_or(1);
-    extras.indexing.is_some_and(|indexing| entries / indexing.pool.unwrap_or(1) > indexing.top_k)
+    config.attention.indexing.is_some_and(|indexing| entries / indexing.pool.unwrap_or(1) > indexing.top_k)
 }
 
 /// The prompts that bf16 and int8 can be compared on. In the others rounding may choose other entries, and `sparse::slow` tests those.
@@ -341,14 +344,14 @@ pub fn host_tier(model: &Path, device: Device) {
     let layout = checkpoint.kv_layout(Dtype::F32.into(), 16);
     let blocks = goldens.iter().map(|golden| layout.blocks(golden.prompt.len() + golden.output.len())).max().unwrap();
     let settings = Settings { device, ..settings(Dtype::F32, Compute::fixed(2)) };
-    let mut engine = ModelEngine::with_device_blocks(&checkpoint, settings, blocks).unwrap();
+    let mut engine = ModelEngine::with_cuda_backend(&checkpoint, settings, blocks).unwrap();
     let mut all = sequences(&goldens, &engine);
     for turn in 0.. {
         let (now, next) = (turn % all.len(), &all[(turn + 1) % all.len()]);
         let prefetch = Prefetch::new(AttemptId::default(), next.table[..layout.blocks(next.done)].to_vec());
-        engine.prefetch((turn / all.len()).is_multiple_of(2).then_some(prefetch).into_iter().collect());
+        let prefetches = (turn / all.len()).is_multiple_of(2).then_some(prefetch).into_iter().collect();
         if !all[now].finished() {
-            advance(&mut engine, &mut all[now..=now], 40);
+            advance(&mut engine, &mut all[now..=now], 40, prefetches);
         } else if all.iter().all(Sequence::finished) {
             break;
         }
@@ -364,10 +367,10 @@ pub fn token_rows(model: &Path, engine: &mut ModelEngine) {
     let (golden, vocab) = (goldens.iter().find(|golden| golden.prompt.len() == 33).unwrap(), engine.vocab());
     let [own, other] = &sequences([golden, &goldens[1]], engine)[..] else { panic!("two sequences") };
     let tokens = [&golden.prompt[..], &golden.output[..golden.output.len() - 1]].concat();
-    let row = |at: usize| Row { tokens: vec![tokens[at]], start: at as u32, sample: Some(greedy()), ..own.row(0, 1) };
-    let mut rows: Vec<Row> = [own.row(0, 5)].into_iter().chain((5..tokens.len()).map(row)).collect();
-    rows.insert(10, Row { sample: None, ..other.row(1, 64) });
-    let logits = engine.logits(&Step { rows }, &mut |_| ()).unwrap();
+    let row = |at: usize| StepRow { tokens: vec![tokens[at]], start: at as u32, sample: Some(greedy()), ..own.row(0, 1) };
+    let mut rows: Vec<StepRow> = [own.row(0, 5)].into_iter().chain((5..tokens.len()).map(row)).collect();
+    rows.insert(10, StepRow { sample: None, ..other.row(1, 64) });
+    let logits = engine.logits(&StepInput::new(rows), &mut |_| ()).unwrap();
     assert_eq!(logits.len(), (tokens.len() - 5) * vocab);
     for (position, (logits, top)) in logits.chunks(vocab).skip(golden.prompt.len() - 6).zip(&golden.top).enumerate() {
         let total = logits.iter().map(|logit| f64::from(*logit).exp()).sum::<f64>().ln() as f32;
@@ -383,27 +386,28 @@ pub fn sampling(model: &Path, engine: &mut ModelEngine) {
     let settings = [(0.0, 0, 1.0), (1.0, 0, 1.0), (0.8, 0, 0.7), (1.3, 20, 1.0), (0.9, 50, 0.8)];
     let mut sequences = sequences([&goldens(model)[1]; 5], engine);
     let rows = |sequences: &[Sequence]| {
-        let row = |(index, (sequence, (temperature, top_k, top_p))): (usize, (&Sequence, _))| Row {
+        let row = |(index, (sequence, (temperature, top_k, top_p))): (usize, (&Sequence, _))| StepRow {
             sample: Some(Sampling { temperature, top_k, top_p, seed: index as u64, ..greedy() }),
             ..sequence.row(index, usize::MAX)
         };
-        Step { rows: sequences.iter().zip(settings).enumerate().map(row).collect() }
+        StepInput::new(sequences.iter().zip(settings).enumerate().map(row).collect())
     };
     let step = rows(&sequences);
     let (logits, vocab) = (engine.logits(&step, &mut |_| ()).unwrap(), engine.vocab());
-    let sampled = engine.step(&step, &mut |_| ()).unwrap();
+    let output = execute(engine, step.clone()).unwrap();
+    let sampled: Vec<_> = output.rows.into_iter().filter_map(|row| row.token).collect();
     assert_eq!(sampled.len(), settings.len());
     for (index, (row, got)) in step.rows.iter().zip(sampled).enumerate() {
         let want = draw(&logits[index * vocab..][..vocab], row.sample.as_ref().unwrap(), row.end()).unwrap();
-        assert!(got.token == want.token && (got.logprob - want.logprob).abs() < 1e-4, "{got:?} {want:?}");
-        (sequences[index].done, sequences[index].output) = (row.end() as usize, vec![got.token]);
+        assert!(got.id == want.token && (got.logprob - want.logprob).abs() < 1e-4, "{got:?} {want:?}");
+        (sequences[index].done, sequences[index].output) = (row.end() as usize, vec![got.id]);
     }
     let step = rows(&sequences);
     for slot in &step.rows[2].table {
         (0..engine.layout().layers.into()).for_each(|layer| engine.slab().write(slot.0 as usize, layer).fill(0xff));
     }
-    let answered = engine.step(&step, &mut |_| ()).unwrap();
-    assert_eq!(answered.iter().map(|sampled| sampled.attempt.request.0).collect::<Vec<_>>(), [0, 1, 3, 4]);
+    let answered = execute(engine, step).unwrap().rows.into_iter().filter(|row| row.token.is_some());
+    assert_eq!(answered.map(|row| row.attempt.request.0).collect::<Vec<_>>(), [0, 1, 3, 4]);
 }
 
 /// An engine in bf16.

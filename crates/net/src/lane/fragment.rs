@@ -305,7 +305,7 @@ pub(super) mod tests {
             let mut ours = packet(1, 5000);
             ours[1..=invitation.cid_len()].copy_from_slice(&invitation.generate_cid());
             assert!(Invitation::of(&ours) == Some(invitation) && !is_fragment(&ours));
-            assert!(ours[1..].starts_with(b"MRid"), "released senders look for this");
+            assert!(ours[1..].starts_with(b"MRid"), "senders look for this");
             for (at, byte) in [(0, 0xc1), (4, 0)] {
                 let mut other = ours.clone();
                 other[at] = byte;

@@ -19,7 +19,6 @@ struct Inner {
 
 /// Counters of what this side has sent since it started.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct PathStats {
     /// QUIC packets. One may be several datagrams.
     pub sent_packets: u64,

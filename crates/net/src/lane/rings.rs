@@ -1,7 +1,7 @@
 //! Shared memory for the KV pages of a link whose two nodes are on one host: a ring for each direction.
 //!
 //! The ends meet on a Unix socket that is named by the link's TLS session, so the link needs no message for it. Whatever fails there
-//! leaves the pages on QUIC: the peer is on another host, is an earlier release, or was told not to share memory. The socket only
+//! leaves the pages on QUIC: the peer is on another host, or was told not to share memory. The socket only
 //! passes the two files. Streams announce the pages ([`crate::cells`]), so the rings end with their link.
 
 use std::cmp::Reverse;
@@ -15,7 +15,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use millrace_memory::ring::{Claim, Reader, SLOTS, Writer};
+use crate::ring::{Claim, Reader, SLOTS, Writer};
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
 };

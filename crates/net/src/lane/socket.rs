@@ -7,14 +7,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use millrace_types::version::Version;
 use parking_lot::Mutex;
 use quinn::udp::{EcnCodepoint, RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 
 use super::fragment::{self, Invitation, LONG_PACKET_BYTES_MAX, Reassembler, Run, SHORT_PACKET_BYTES_MAX};
 use super::sizing::{Limit, Sizers};
-use crate::negotiate;
 use crate::socket::{GRO_BYTES_MAX, RECEIVE_BATCH, SUPER_PACKET_MAX};
 use crate::transport::{DATAGRAM_MAX, is_near};
 
@@ -29,8 +27,8 @@ thread_local! {
 /// Whether a data port reassembles, and what. With a `datagram_max` below jumbo frames, quinn makes no packets that are large enough
 /// to gain from it. The sizes of long packets are made for the default.
 fn invitation(datagram_max: u16) -> Option<Invitation> {
-    // Fragments are part of protocol 3. Reassembled packets go into the receive buffers that the kernel was not given.
-    let able = negotiate::version_max().is_ok_and(|max| max >= Version::V3) && quinn::udp::BATCH_SIZE > RECEIVE_BATCH;
+    // Reassembled packets go into the receive buffers that the kernel was not given.
+    let able = quinn::udp::BATCH_SIZE > RECEIVE_BATCH;
     let invitation = if datagram_max == DATAGRAM_MAX { Invitation::Long } else { Invitation::Short };
     (able && usize::from(datagram_max) >= SHORT_PACKET_BYTES_MAX).then_some(invitation)
 }

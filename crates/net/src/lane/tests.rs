@@ -22,7 +22,7 @@ use crate::pki::{Authority, Identity, TLS_NAME};
 use crate::socket::SUPER_PACKET_MAX;
 use crate::transport::{Both, DATAGRAM_MAX, Traffic};
 
-/// The `datagram_max` of an end that takes only short packets, as released nodes do.
+/// The `datagram_max` of an end that takes only short packets.
 const SHORT: u16 = DATAGRAM_MAX - 1;
 /// Datagrams of one GRO batch: some packets arrive in one batch, and others in two.
 const GRO_DATAGRAMS: usize = 30;

@@ -10,7 +10,7 @@ use millrace_net::pki::{Authority, Identity};
 use millrace_types::identity::TenantKey;
 use millrace_types::ids::{AttemptId, Epoch, NodeId, ReplicaId, RequestId};
 use millrace_types::layout::{KvDtype, KvLayout, KvParts};
-use millrace_types::message::{Hello, Message, ModelIdentity, Peer, Role, Ticket};
+use millrace_types::message::{Frame, Hello, ModelIdentity, Peer, Role, Ticket};
 use millrace_types::sampling::Sampling;
 use tempfile::TempDir;
 use tokio::sync::mpsc;
@@ -125,7 +125,7 @@ pub struct Nodes {
     pub sender: Link,
     pub receiver: Link,
     /// What the sender says.
-    pub messages: mpsc::UnboundedReceiver<Message>,
+    pub messages: mpsc::UnboundedReceiver<Frame>,
 }
 
 impl Nodes {
@@ -134,9 +134,9 @@ impl Nodes {
         let (prefill, decode) = (world.endpoint(Role::Prefill, "p1"), world.endpoint(Role::Decode, "d1"));
         let ((sender, mut sender_in), (receiver, mut receiver_in)) = pair(&prefill, &decode).await;
         let (heard, messages) = mpsc::unbounded_channel();
-        tokio::spawn(async move { while sender_in.recv().await.is_some() {} });
+        tokio::spawn(async move { while sender_in.receive().await.is_some() {} });
         tokio::spawn(async move {
-            while let Some(message) = receiver_in.recv().await {
+            while let Some(message) = receiver_in.receive().await {
                 let _ = heard.send(message);
             }
         });

@@ -8,12 +8,12 @@ use crate::common::{Nodes, World, hello, meet, pair, patient, quiet_port, until,
 use bytes::Bytes;
 use millrace_net::cells::{CellsReader, send_cells};
 use millrace_net::endpoint::EndpointConfig;
-use millrace_net::lane::LANES_MAX;
 use millrace_net::link::{ClosedKind, Link, LinkError};
 use millrace_net::pki::{KV_ALPN, TLS_NAME};
 use millrace_net::transport::KV_STREAMS_MAX;
 use millrace_types::ids::{AttemptId, Generation, RequestId};
-use millrace_types::message::{CellsHeader, Message, Role};
+use millrace_types::limits::LANES_MAX;
+use millrace_types::message::{CellsHeader, Frame, Role};
 use quinn::crypto::rustls::QuicClientConfig;
 
 const CELL_BYTES: usize = 16 << 10;
@@ -23,8 +23,8 @@ fn header(blocks: u32) -> CellsHeader {
     CellsHeader { attempt: AttemptId::default(), generation: Generation(1), layer: 0, layers: 1, block: 0, blocks, digests }
 }
 
-fn abort(n: u16) -> Message {
-    Message::Received { attempt: AttemptId { request: RequestId(1), attempt: n } }
+fn abort(n: u16) -> Frame {
+    Frame::Received { attempt: AttemptId { request: RequestId(1), attempt: n } }
 }
 
 /// Sends a stream of cells and reads it at the other end.
@@ -162,7 +162,7 @@ async fn kv_that_nobody_reads_holds_up_no_message_and_comes_back() {
         })
         .collect();
     for n in 0..2000 {
-        nodes.sender.send(&abort(n)).unwrap();
+        nodes.sender.send_frame(&abort(n)).unwrap();
         assert_eq!(nodes.messages.recv().await, Some(abort(n)));
     }
     assert!(streams.iter().any(|stream| !stream.is_finished()), "more than the windows take");
@@ -217,7 +217,7 @@ async fn a_lane_must_prove_whose_it_is_and_too_many_are_refused() {
     let (prefill, decode) = (world.endpoint_with(Role::Prefill, "p1", with_lanes(1)), world.endpoint(Role::Decode, "d1"));
     let (dialed, accepted) = meet(&prefill, &decode, &hello(&prefill), &hello(&decode)).await;
     let ((sender, mut sender_in), (receiver, _receiver_in)) = (dialed.unwrap(), accepted.unwrap());
-    tokio::spawn(async move { while sender_in.recv().await.is_some() {} });
+    tokio::spawn(async move { while sender_in.receive().await.is_some() {} });
     let first = sender.lane().unwrap().quic;
     let mut secret = [0; 32];
     sender.quic().export_keying_material(&mut secret, b"millrace lane", b"").unwrap();

@@ -7,22 +7,22 @@ use std::time::Duration;
 
 use crate::common::{World, hello, meet, pair, target};
 use bytes::Bytes;
-use millrace_net::dial::keep_connected;
+use millrace_net::dial::Dialer;
 use millrace_net::endpoint::{CONNECTIONS_OF_PEER_MAX, ConnectError, Endpoint, EndpointConfig, Target};
 use millrace_net::link::{ClosedKind, LINK_QUEUE_BYTES_MAX, Link, LinkError};
 use millrace_net::shutdown::Shutdown;
 use millrace_types::ids::{AttemptId, Epoch, NodeId, RequestId};
-use millrace_types::message::{Load, Message, Role};
+use millrace_types::message::{Frame, Load, Role};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::sync::{mpsc, watch};
 
-fn heartbeat(n: u64) -> Message {
-    Message::Heartbeat { node: NodeId(1), epoch: Epoch(n), load: Load::default() }
+fn heartbeat(n: u64) -> Frame {
+    Frame::Heartbeat { node: NodeId(1), epoch: Epoch(n), load: Load::default() }
 }
 
-fn cancel(n: u16) -> Message {
-    Message::Cancel(AttemptId { request: RequestId(1), attempt: n })
+fn cancel(n: u16) -> Frame {
+    Frame::Cancel(AttemptId { request: RequestId(1), attempt: n })
 }
 
 #[tokio::test]
@@ -33,17 +33,17 @@ async fn messages_arrive_both_ways_in_order() {
     assert_eq!((up.peer().name.as_str(), up.peer().role), ("c1", Role::Coordinator));
     assert_eq!((down.hello().name.as_str(), down.hello().model.as_ref()), ("p1", Some(&crate::common::model())));
     for n in 0..10_000 {
-        up.send(&heartbeat(n)).unwrap();
-        down.send(&cancel(n as u16)).unwrap();
+        up.send_frame(&heartbeat(n)).unwrap();
+        down.send_frame(&cancel(n as u16)).unwrap();
     }
     for n in 0..10_000 {
-        assert_eq!(down_in.recv().await, Some(heartbeat(n)));
-        assert_eq!(up_in.recv().await, Some(cancel(n as u16)));
+        assert_eq!(down_in.receive().await, Some(heartbeat(n)));
+        assert_eq!(up_in.receive().await, Some(cancel(n as u16)));
     }
     up.close("enough");
-    assert_eq!(down_in.recv().await, None);
+    assert_eq!(down_in.receive().await, None);
     assert_eq!(down.closed().await.kind, ClosedKind::Peer);
-    assert_eq!(up.send(&heartbeat(0)).unwrap_err().kind, ClosedKind::Local);
+    assert_eq!(up.send_frame(&heartbeat(0)).unwrap_err().kind, ClosedKind::Local);
 }
 
 #[tokio::test]
@@ -53,12 +53,12 @@ async fn draining_delivers_what_waits() {
     let ((up, _up_in), (_down, mut down_in)) = pair(&node, &replica).await;
     let read_all = async {
         let mut count = 0;
-        while down_in.recv().await.is_some() {
+        while down_in.receive().await.is_some() {
             count += 1;
         }
         count
     };
-    (0..10_000).for_each(|n| up.send(&heartbeat(n)).unwrap());
+    (0..10_000).for_each(|n| up.send_frame(&heartbeat(n)).unwrap());
     let (count, ()) = tokio::join!(read_all, up.drain(Duration::from_secs(60), "leaving"));
     assert_eq!(count, 10_000);
 }
@@ -181,20 +181,20 @@ async fn differing_first_words_are_refused_by_field() {
 async fn what_a_role_may_not_send_ends_the_link() {
     let world = World::new();
     let (node, replica) = (world.endpoint(Role::Prefill, "p1"), world.endpoint(Role::Coordinator, "c1"));
-    for forbidden in [cancel(0), Message::Hello(hello(&node))] {
+    for forbidden in [cancel(0), Frame::Hello(hello(&node))] {
         let ((up, _up_in), (down, mut down_in)) = pair(&node, &replica).await;
-        up.send(&heartbeat(1)).unwrap();
-        up.send(&forbidden).unwrap();
-        up.send(&heartbeat(2)).unwrap();
-        assert_eq!(down_in.recv().await, Some(heartbeat(1)));
-        assert_eq!(down_in.recv().await, None);
+        up.send_frame(&heartbeat(1)).unwrap();
+        up.send_frame(&forbidden).unwrap();
+        up.send_frame(&heartbeat(2)).unwrap();
+        assert_eq!(down_in.receive().await, Some(heartbeat(1)));
+        assert_eq!(down_in.receive().await, None);
         let closed = down.closed().await;
         assert!(closed.kind == ClosedKind::Protocol && closed.reason.contains("prefill p1 may not send"), "{closed}");
         assert_eq!(up.closed().await.kind, ClosedKind::Protocol);
     }
     let ((_up, mut up_in), (down, _down_in)) = pair(&node, &replica).await;
-    down.send(&Message::Lanes { port: 1 }).unwrap();
-    assert_eq!(up_in.recv().await, None, "only nodes offer lanes");
+    down.send_frame(&Frame::Lanes { port: 1 }).unwrap();
+    assert_eq!(up_in.receive().await, None, "only nodes offer lanes");
 }
 
 #[tokio::test]
@@ -202,10 +202,10 @@ async fn a_peer_that_does_not_read_is_dropped() {
     let world = World::new();
     let (node, replica) = (world.endpoint(Role::Prefill, "p1"), world.endpoint(Role::Coordinator, "c1"));
     let ((up, _up_in), (down, _down_in)) = pair(&node, &replica).await;
-    let big = Message::Raft(vec![0; 4 << 20]);
+    let big = Frame::Raft(vec![0; 4 << 20]);
     let mut sent_bytes = 0;
     let closed = loop {
-        match down.send(&big) {
+        match down.send_frame(&big) {
             Ok(()) => sent_bytes += 4 << 20,
             Err(closed) => break closed,
         }
@@ -235,7 +235,7 @@ fn the_reason_is_sent_although_the_congestion_window_is_full() {
     ours.block_on(async {
         let (down, _down_in) = accepted.await.unwrap();
         let sent = || down.quic().stats().udp_tx;
-        down.send(&Message::Raft(vec![0; 4 << 20])).unwrap();
+        down.send_frame(&Frame::Raft(vec![0; 4 << 20])).unwrap();
         let full = async {
             while sent().bytes + 16_000 < down.quic().stats().path.cwnd {
                 tokio::time::sleep(Duration::from_millis(1)).await;
@@ -275,7 +275,7 @@ fn a_killed_peer_is_noticed() {
     });
     ours.block_on(async {
         let (down, mut down_in) = accepted.await.unwrap();
-        assert_eq!(down_in.recv().await, None);
+        assert_eq!(down_in.receive().await, None);
         assert_eq!(down.closed().await.kind, ClosedKind::Lost);
     });
 }
@@ -303,7 +303,7 @@ async fn bytes_that_are_no_frame_end_only_their_connection() {
     let raw = async {
         let connection = bad.connect(&whom).await.unwrap();
         let (mut send, _recv) = connection.quic.open_bi().await.unwrap();
-        let greeting = millrace_net::frame::encode(&Message::Hello(hello(&bad))).unwrap();
+        let greeting = millrace_net::frame::encode_frame(&Frame::Hello(hello(&bad))).unwrap();
         send.write_chunk(greeting).await.unwrap();
         send.write_chunk(Bytes::from_static(&[0xff; 64])).await.unwrap();
         connection.quic.closed().await
@@ -311,14 +311,14 @@ async fn bytes_that_are_no_frame_end_only_their_connection() {
     let accept = async {
         let connection = replica.accept().await.unwrap().finish().await.unwrap();
         let (link, mut receiver) = Link::accept(connection, &hello(&replica)).await.unwrap();
-        assert_eq!(receiver.recv().await, None);
+        assert_eq!(receiver.receive().await, None);
         link.closed().await
     };
     let (_, closed) = tokio::join!(raw, accept);
     assert!(closed.kind == ClosedKind::Protocol && closed.reason.contains("bad magic"), "{closed}");
 
-    up.send(&heartbeat(5)).unwrap();
-    assert_eq!(down_in.recv().await, Some(heartbeat(5)));
+    up.send_frame(&heartbeat(5)).unwrap();
+    assert_eq!(down_in.receive().await, Some(heartbeat(5)));
 }
 
 #[tokio::test]
@@ -352,14 +352,15 @@ async fn a_kept_link_comes_back_until_shutdown() {
     let (node, replica) = (world.endpoint(Role::Prefill, "p1"), world.endpoint(Role::Coordinator, "c1"));
     let (up, mut links) = mpsc::channel(1);
     let (first_words, shutdown) = (watch::Sender::new(hello(&node)), Shutdown::new());
-    let kept = tokio::spawn(keep_connected(node, target(&replica), first_words.subscribe(), up, shutdown.clone()));
+    let dialer = Dialer::new(target(&replica).addr.into(), Role::Coordinator, Some("c1".into()));
+    let kept = tokio::spawn(dialer.keep_connected(node, first_words.subscribe(), up, shutdown.clone()));
     for round in 0..3 {
         first_words.send_modify(|hello| hello.epoch = Epoch(round));
         let connection = replica.accept().await.unwrap().finish().await.unwrap();
         let (down, mut down_in) = Link::accept(connection, &hello(&replica)).await.unwrap();
         let (link, _receiver) = links.recv().await.unwrap();
-        link.send(&heartbeat(round)).unwrap();
-        assert_eq!(down_in.recv().await, Some(heartbeat(round)));
+        link.send_frame(&heartbeat(round)).unwrap();
+        assert_eq!(down_in.receive().await, Some(heartbeat(round)));
         // The words of the next round are in place before the link that they follow ends.
         first_words.send_modify(|hello| hello.epoch = Epoch(round + 1));
         assert_eq!(down.hello().epoch, Epoch(round));

@@ -1,5 +1,4 @@
 //! Transport tests over loopback QUIC.
-#![allow(deprecated)]
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 mod cells;
@@ -9,6 +8,7 @@ mod frames;
 mod lanes;
 mod links;
 mod options;
+mod protocols;
 mod renew;
 mod revoked;
 mod rings;

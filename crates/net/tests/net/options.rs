@@ -2,8 +2,7 @@
 
 use millrace_net::frame::{CACHE_SALT_MAX, FrameError, encode_frame};
 use millrace_types::kinds::{AlignedVec, Kinds};
-use millrace_types::message::{Assignment, AttemptFailed, FailKind, Frame, Message, Role, Ticket, TokenOut};
-use millrace_types::version::Version;
+use millrace_types::message::{Assignment, AttemptFailed, FailKind, Frame, OpenTransfer, Role, Ticket, TokenOut};
 
 use crate::common::{World, attempt, pair, ticket};
 
@@ -22,8 +21,8 @@ enum Later {
 
 millrace_types::kinds! {
     Later;
-    70 rev 1 since 4: (ticket, entries) => { Self::Assignment(ticket, entries) }
-    73 rev 1 since 4: (token, entries) => { Self::Token(token, entries) }
+    70 rev 1: (ticket, entries) => { Self::Assignment(ticket, entries) }
+    73 rev 1: (token, entries) => { Self::Token(token, entries) }
 }
 
 /// A frame that is sent again with its unknown required entry.
@@ -37,7 +36,7 @@ fn unknown() -> Vec<Entry> {
 }
 
 fn assert_refused(frame: Option<Frame>) {
-    let Some(Frame::Message(Message::Failed(AttemptFailed { attempt: failed, kind, detail }))) = frame else { panic!("{frame:?}") };
+    let Some(Frame::Failed(AttemptFailed { attempt: failed, kind, detail })) = frame else { panic!("{frame:?}") };
     assert_eq!((failed, kind), (attempt(), FailKind::BadTicket));
     assert!(detail.contains("required option 900"), "{detail}");
 }
@@ -60,26 +59,12 @@ async fn an_unknown_required_option_fails_its_request_and_the_link_goes_on() {
     assert_eq!((up.is_closed(), down.is_closed()), (None, None));
 }
 
-#[tokio::test]
-async fn each_receiver_gets_the_form_that_it_knows() {
-    let world = World::new();
-    let (node, replica) = (world.endpoint(Role::Prefill, "p1"), world.endpoint(Role::Coordinator, "c1"));
-    let ((_up, mut up_in), (down, _down_in)) = pair(&node, &replica).await;
-    let (current, released) = (Frame::Assignment(Assignment::new(ticket(3))), Message::Assign(ticket(3)));
-    down.send(&released).unwrap();
-    assert_eq!(up_in.receive().await.as_ref(), Some(&current));
-    (0..2).for_each(|_| down.send_frame(&current).unwrap());
-    assert_eq!(up_in.recv().await.as_ref(), Some(&released));
-    assert_eq!(up_in.recv_frame().await, Some(released.into()));
-}
-
 #[test]
-fn a_ticket_is_bounded_in_every_version() {
+fn a_ticket_is_bounded() {
     let ticket = Ticket { cache_salt: vec![0; CACHE_SALT_MAX + 1], ..ticket(3) };
-    for message in [Message::Assign(ticket.clone()), Message::Open(millrace_types::message::Open { ticket })] {
-        for version in Version::MAX.and_older() {
-            let encoded = encode_frame(version, &Frame::from(message.clone()).into_current());
-            assert!(matches!(encoded, Err(FrameError::Bound { max: CACHE_SALT_MAX, .. })), "{encoded:?}");
-        }
+    let assignment = Assignment::new(ticket);
+    for frame in [Frame::Assignment(assignment.clone()), Frame::OpenTransfer(OpenTransfer::new(assignment))] {
+        let encoded = encode_frame(&frame);
+        assert!(matches!(encoded, Err(FrameError::Bound { max: CACHE_SALT_MAX, .. })), "{encoded:?}");
     }
 }

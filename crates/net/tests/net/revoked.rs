@@ -2,7 +2,7 @@
 
 use millrace_net::endpoint::Endpoint;
 use millrace_net::link::{ClosedKind, Link, LinkReceiver};
-use millrace_types::message::{Frame, Message, Role};
+use millrace_types::message::{Frame, Role};
 
 use crate::common::{World, hello, meet};
 
@@ -27,9 +27,9 @@ async fn coordinators_and_nodes_shut_a_revoked_node_out_until_a_later_list() {
     assert!(closed.kind == ClosedKind::Refused && closed.reason.contains("p1 is revoked"), "{closed}");
     peer.closed().await;
     lane.quic.closed().await;
-    telling.send_frame(&Message::Ping.into()).unwrap();
+    telling.send_frame(&Frame::Ping).unwrap();
     let (first, mut hearing) = heard.await.unwrap();
-    assert_eq!(first, Some(Frame::Message(Message::Ping)), "the list is not passed on");
+    assert_eq!(first, Some(Frame::Ping), "the list is not passed on");
 
     lagging.set_revoked(9, [].into());
     let [(_, mut stale), (old, _e)] = link(&honest, &lagging).await.unwrap();
@@ -47,7 +47,7 @@ async fn coordinators_and_nodes_shut_a_revoked_node_out_until_a_later_list() {
 /// Returns when `receiver` has the newest list of `link`. The test has one thread, so the list is sent during the first ping.
 async fn sync(link: &Link, receiver: &mut LinkReceiver) {
     for _ in 0..2 {
-        link.send_frame(&Message::Ping.into()).unwrap();
-        assert_eq!(receiver.receive().await, Some(Frame::Message(Message::Ping)));
+        link.send_frame(&Frame::Ping).unwrap();
+        assert_eq!(receiver.receive().await, Some(Frame::Ping));
     }
 }

@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 
 use millrace_adapters::Copies;
 pub(super) use millrace_adapters::Keeping;
-use millrace_core::engine::{AdapterCache, AdapterJob, AdapterLoader};
-use millrace_core::message::{Adapter, AdapterDigest, AdapterFailure, Hello};
+use millrace_types::engine::{AdapterCache, AdapterJob, AdapterLoader};
+use millrace_types::message::{Adapter, AdapterDigest, AdapterFailure, Hello};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use super::event::Event;
-use crate::endpoint::Endpoint;
+use millrace_net::endpoint::Endpoint;
 
 /// Loads at a time, so that one download does not hold up all others.
 const THREADS: usize = 4;

@@ -7,21 +7,18 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use millrace_adapters::Copies;
-use millrace_core::batch::BatchConfig;
-use millrace_core::ids::ReplicaId;
-use millrace_core::message::{ModelIdentity, Role};
-use millrace_core::node::RoleSetup;
-use millrace_net::args::number_coordinators;
-pub use millrace_net::args::{parse_block_tokens, parse_replica};
-pub use millrace_options::{NodeFlags, TierOptions};
+use millrace_options::NodeFlags;
+use millrace_options::parsers::number_coordinators;
+use millrace_scheduler::batch::BatchConfig;
+use millrace_scheduler::node::RoleSetup;
+use millrace_types::ids::ReplicaId;
+use millrace_types::message::{ModelIdentity, Role};
 
 use super::Config;
-#[allow(deprecated)]
-pub use super::compat::NodeArgs;
-use crate::endpoint::{Endpoint, EndpointConfig};
-use crate::pki::Identity;
+use millrace_net::endpoint::{Endpoint, EndpointConfig};
+use millrace_net::pki::Identity;
 
-/// The end of a node's help. Every released flag keeps a line of its own, for scripts that read the help.
+/// The end of a node's help. Every documented flag has a line of its own, for scripts that read the help.
 pub const OLDER_NAMES: &str = "Older names:
       --rows                  Same as --max-num-seqs
       --lanes-port            Same as --data-port
@@ -37,7 +34,8 @@ pub(super) async fn check_listen(flags: &NodeFlags) -> Result<()> {
     }
     let Some((_, first)) = flags.coordinators.first() else { return Ok(()) };
     for (_, coordinator) in &flags.coordinators {
-        let resolved = tokio::time::timeout(RESOLVE_TIMEOUT, coordinator.resolve(Ipv6Addr::UNSPECIFIED.into())).await;
+        let resolved =
+            tokio::time::timeout(RESOLVE_TIMEOUT, millrace_net::address::resolve(coordinator, Ipv6Addr::UNSPECIFIED.into())).await;
         if !matches!(resolved, Ok(Ok(addresses)) if addresses.iter().all(is_on_another_host)) {
             return Ok(());
         }
@@ -100,8 +98,7 @@ pub(super) fn config(flags: &NodeFlags, model: ModelIdentity, positions: usize) 
     };
     let coordinators = number_coordinators(&flags.coordinators).map(|(id, address)| (ReplicaId(id), address)).collect();
     let (by_layer, step_timeout_us) = (!flags.hand_over_after_prefill, u64::from(flags.step_timeout) * 1_000_000);
-    let mut roles = RoleSetup::default();
-    (roles.pinned, roles.core_group) = (flags.pin_role, flags.core_group.unwrap_or(0));
+    let roles = RoleSetup { pinned: flags.pin_role, core_group: flags.core_group.unwrap_or(0) };
     let shutdown_timeout_us = u64::from(flags.shutdown_timeout) * 1_000_000;
     Config {
         advertise: flags.advertise.clone(),
@@ -112,7 +109,7 @@ pub(super) fn config(flags: &NodeFlags, model: ModelIdentity, positions: usize) 
         placement: flags.placement.clone(),
         step_timeout_us,
         shutdown_timeout_us,
-        roles: Some(roles),
+        roles,
         zone: flags.zone.clone().unwrap_or_default(),
         rollout: flags.rollout.clone().unwrap_or_default(),
         adapter_copies: Copies::of_node(flags.lora_cache_dir.clone(), flags.lora_cache_size, &flags.cluster).into(),

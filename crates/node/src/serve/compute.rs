@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
-use millrace_core::engine::{Engine, EngineError, FailureHandler, LateMasks, OnLayer, StepInput, StepOutput};
-use millrace_core::message::GpuDetails;
-use millrace_core::node::NodeInput;
+use millrace_scheduler::node::NodeInput;
+use millrace_types::engine::{Engine, EngineError, EngineInfo, FailureHandler, LateMasks, OnLayer, StepInput, StepOutput};
+use millrace_types::message::GpuDetails;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::mpsc;
 
@@ -31,6 +31,28 @@ pub(super) struct Compute {
     awaits_masks: bool,
     /// Of the engine's thread, once that has begun.
     cpu_wait: Arc<Mutex<Option<CpuWait>>>,
+}
+
+/// Whether the engine is given a step while it has another.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Overlap {
+    None,
+    /// One step ahead of the one that computes.
+    Async,
+    /// One step for each stage.
+    Pipeline {
+        depth: usize,
+    },
+}
+
+impl Overlap {
+    pub(super) const fn of(engine: &EngineInfo) -> Self {
+        match engine.pipeline_depth {
+            1 if engine.schedules_async => Self::Async,
+            1 => Self::None,
+            depth => Self::Pipeline { depth },
+        }
+    }
 }
 
 /// A call of the engine.
@@ -79,8 +101,17 @@ impl Reporter {
 
 impl Compute {
     /// Starts the thread. It ends when this handle is dropped.
-    pub(super) fn start(mut engine: Box<dyn Engine>, events: mpsc::Sender<Event>, by_layer: bool) -> std::io::Result<Self> {
-        let depth = if is_async(engine.as_ref()) { 2 } else { engine.pipeline_depth() };
+    pub(super) fn start(
+        mut engine: Box<dyn Engine>,
+        overlap: Overlap,
+        events: mpsc::Sender<Event>,
+        by_layer: bool,
+    ) -> std::io::Result<Self> {
+        let depth = match overlap {
+            Overlap::None => 1,
+            Overlap::Async => 2,
+            Overlap::Pipeline { depth } => depth,
+        };
         let ((orders, inbox), limit) = (sync_channel(depth + 3), Arc::new(LayerLimit::new()));
         engine.set_failure_handler(failure_handler(events.clone()));
         let reporter = Reporter { events, limit: limit.clone(), by_layer };
@@ -89,7 +120,7 @@ impl Compute {
         std::thread::Builder::new().name("engine".into()).spawn(move || {
             *own_wait.lock() = CpuWait::of_this_thread();
             priority::lower(priority::ENGINE);
-            run(engine, &inbox, &reporter);
+            run(engine, overlap, &inbox, &reporter);
         })?;
         Ok(Self { orders, limit, is_pipelined: depth > 1, uncollected: 0, is_collecting: false, awaits_masks: false, cpu_wait })
     }
@@ -159,12 +190,8 @@ struct Worker<'a> {
     queue: Option<ahead::Queue>,
 }
 
-fn is_async(engine: &dyn Engine) -> bool {
-    engine.schedules_async() && engine.pipeline_depth() == 1
-}
-
-fn run(engine: Box<dyn Engine>, inbox: &Receiver<Order>, reporter: &Reporter) {
-    let queue = is_async(engine.as_ref()).then(ahead::Queue::default);
+fn run(engine: Box<dyn Engine>, overlap: Overlap, inbox: &Receiver<Order>, reporter: &Reporter) {
+    let queue = (overlap == Overlap::Async).then(ahead::Queue::default);
     let mut worker = Worker { engine, queue, reporter, submitted: VecDeque::new(), gpu: None };
     if let Err(error) = inbox.iter().try_for_each(|order| worker.carry_out(order)) {
         drop(reporter.events.blocking_send(Event::EngineLost(error)));
@@ -257,32 +284,34 @@ fn failure_handler(events: mpsc::Sender<Event>) -> FailureHandler {
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::engine::{Row, Sampled, Step};
-    use millrace_core::ids::{AttemptId, RequestId};
-    use millrace_core::sampling::Sampling;
+    use millrace_types::engine::StepRow;
+    use millrace_types::ids::{AttemptId, RequestId};
+    use millrace_types::sampling::Sampling;
 
     use super::*;
 
     fn step(asks: bool) -> StepInput {
         let sampling = Sampling { temperature: 0.0, top_p: 1.0, top_k: 0, seed: 1, max_new: 1, eos: vec![], ignore_eos: false };
         let attempt = AttemptId { request: RequestId(1), attempt: 0 };
-        Step { rows: vec![Row { attempt, tokens: vec![1], start: 0, table: vec![], sample: asks.then_some(sampling) }] }.into()
+        StepInput::new(vec![StepRow { sample: asks.then_some(sampling), ..StepRow::new(attempt, vec![1], 0, Vec::new()) }])
     }
 
-    /// Has four layers, and implements only the released `step`, which cannot be stopped.
+    /// Has four layers.
     struct Layered;
 
     impl Engine for Layered {
-        fn step(&mut self, _: &Step, on_layer: &mut dyn FnMut(u16)) -> Result<Vec<Sampled>, EngineError> {
-            (0..4).for_each(on_layer);
-            Ok(Vec::new())
+        fn execute(&mut self, step: StepInput, on_layer: &mut OnLayer) -> Result<StepOutput, EngineError> {
+            match (0..4).try_for_each(on_layer) {
+                ControlFlow::Continue(()) => Ok(StepOutput::for_step(&step)),
+                ControlFlow::Break(()) => Err(EngineError::cancelled()),
+            }
         }
     }
 
     #[test]
     fn a_step_waits_at_the_limit_and_a_stopped_one_reports_no_further_layer() {
         let (events_tx, mut events) = mpsc::channel(8);
-        let mut compute = Compute::start(Box::new(Layered), events_tx, true).unwrap();
+        let mut compute = Compute::start(Box::new(Layered), Overlap::None, events_tx, true).unwrap();
         let mut next = || match events.blocking_recv() {
             Some(Event::Node(NodeInput::Layer(layer))) => layer.to_string(),
             Some(Event::Node(NodeInput::Stepped { result, .. })) => result.map_or_else(|error| error.0, |_| "done".into()),
@@ -309,12 +338,8 @@ mod tests {
     }
 
     impl Engine for Staged {
-        fn step(&mut self, _: &Step, _: &mut dyn FnMut(u16)) -> Result<Vec<Sampled>, EngineError> {
+        fn execute(&mut self, _: StepInput, _: &mut OnLayer) -> Result<StepOutput, EngineError> {
             unreachable!("a pipeline submits and collects")
-        }
-
-        fn pipeline_depth(&self) -> usize {
-            2
         }
 
         fn submit(&mut self, step: StepInput) -> Result<(), EngineError> {
@@ -340,7 +365,7 @@ mod tests {
     fn a_pipeline_is_refilled_before_it_is_waited_for_and_its_results_keep_their_order() {
         let ((events_tx, mut events), engine) = (mpsc::channel(8), Staged::default());
         let calls = engine.calls.clone();
-        let mut compute = Compute::start(Box::new(engine), events_tx, true).unwrap();
+        let mut compute = Compute::start(Box::new(engine), Overlap::Pipeline { depth: 2 }, events_tx, true).unwrap();
         let results = [&[false, false][..], &[true], &[], &[]].map(|steps| {
             steps.iter().for_each(|refused| assert!(compute.begin(step(*refused))));
             (0..2).for_each(|_| compute.collect());
@@ -356,7 +381,7 @@ mod tests {
     fn a_fatal_failure_ends_the_node_from_a_step_or_from_any_thread() {
         let ((events_tx, mut events), engine) = (mpsc::channel(8), Staged { is_lost: true, ..Staged::default() });
         let handler = engine.handler.clone();
-        let mut compute = Compute::start(Box::new(engine), events_tx, true).unwrap();
+        let mut compute = Compute::start(Box::new(engine), Overlap::Pipeline { depth: 2 }, events_tx, true).unwrap();
         let mut lost =
             || if let Some(Event::EngineLost(error)) = events.blocking_recv() { error.0 } else { "another event".into() };
         handler.lock().as_ref().unwrap()(EngineError("rank 1 has died".into()));

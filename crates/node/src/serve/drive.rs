@@ -1,17 +1,18 @@
-//! The drive loop of a node: waits for what happens, tells the machine (`millrace_core::node`), does what it wants done. It holds no policy.
+//! The drive loop of a node: waits for what happens, tells the machine (`millrace_scheduler::node`), does what it wants done. It holds no policy.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use millrace_core::engine::{GroupState, StepInput};
-use millrace_core::identity::cell_digest;
-use millrace_core::ids::Time;
-use millrace_core::layout::Windows;
-use millrace_core::message::{Frame, Load, Message, NodeDetails};
-use millrace_core::node::{LinkNo, Node, NodeInput, NodeOutput, Note, PathState, PeerLink};
-use millrace_core::pool::Resident;
+use millrace_scheduler::node::{Node, NodeInput, NodeOutput, Note, PathState, PeerLink};
+use millrace_scheduler::pool::Resident;
+use millrace_types::engine::{GroupState, StepInput};
+use millrace_types::identity::cell_digest;
+use millrace_types::ids::LinkNo;
+use millrace_types::ids::Time;
+use millrace_types::layout::Windows;
+use millrace_types::message::{Frame, Load, NodeDetails};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
@@ -25,8 +26,8 @@ use super::process::resident_bytes_max;
 use super::receiving::StreamContext;
 use super::sending::Spans;
 use super::storage::Storage;
-use crate::link::Link;
-use crate::shutdown::Shutdown;
+use millrace_net::link::Link;
+use millrace_net::shutdown::Shutdown;
 
 /// The peers on this host that a node names to the gateways. Their names change with each rollout, so the oldest are forgotten.
 const SHARED_MEMORY_PEERS_MAX: usize = 64;
@@ -238,7 +239,7 @@ impl Drive {
     }
 
     fn send_details(&self) {
-        let uplinks = self.links.iter().filter(|(_, link)| link.peer().role == millrace_core::message::Role::Coordinator);
+        let uplinks = self.links.iter().filter(|(_, link)| link.peer().role == millrace_types::message::Role::Coordinator);
         uplinks.for_each(|(no, _)| self.send(*no, Frame::NodeDetails(self.details.clone())));
     }
 
@@ -290,7 +291,7 @@ impl Drive {
         let input = match event {
             Event::Up(no, link, replica) => {
                 let (name, epoch, ours) = (link.peer().name.clone(), link.hello().epoch, link.is_ours());
-                let (version, data_connections) = (link.version(), link.lane_count());
+                let data_connections = link.lane_count();
                 if ours && replica.is_none() {
                     self.report_transport(&name, link.shares_memory());
                     self.warnings.dialed(&name, link.shared_memory_failure());
@@ -305,7 +306,7 @@ impl Drive {
                         NodeInput::UplinkUp(replica, no)
                     }
                     None if ours => {
-                        let mut dialed = PeerLink::new(no, name, epoch, version);
+                        let mut dialed = PeerLink::new(no, name, epoch);
                         dialed.data_connections = data_connections;
                         NodeInput::Dialed(dialed)
                     }
@@ -386,16 +387,15 @@ impl Drive {
 
     fn send(&self, no: LinkNo, mut frame: Frame) {
         log_step(&frame);
-        if let Frame::Message(Message::Heartbeat { load, .. }) = &mut frame {
+        if let Frame::Heartbeat { load, .. } = &mut frame {
             // Only the process knows.
             load.resident_bytes_max = resident_bytes_max();
         }
         if let (Frame::NodeDetails(details), Some(link)) = (&mut frame, self.links.get(&no)) {
             details.rtt_us = link.min_rtt().as_micros() as u64;
         }
-        let is_needed = |link: &&Link| !frame.is_about_tiers() || frame.min_version() <= link.version();
         // A closed link is told by its own event.
-        let _ = self.links.get(&no).filter(is_needed).map(|link| link.send_frame(&frame));
+        let _ = self.links.get(&no).map(|link| link.send_frame(&frame));
     }
 
     fn begin_step(&mut self, step: StepInput) -> Result<()> {
@@ -469,7 +469,6 @@ impl Drive {
             NodeOutput::JoinRound => self.compute.join_round(),
             NodeOutput::Drained => self.group.ranks.iter().for_each(|ranks| ranks.drained()),
             NodeOutput::Exit => self.over = true,
-            other => bail!("this driver cannot do {other:?}"),
         }
         Ok(())
     }
@@ -512,20 +511,16 @@ fn log_step(frame: &Frame) {
         Frame::Migration(attempt, step) => tracing::debug!(%attempt, "migration: {step:?}"),
         Frame::Precopy(round) => tracing::debug!(attempt = %round.attempt, blocks = round.names.len(), "migration: round begins"),
         Frame::Precopied(attempt, blocks) => tracing::debug!(%attempt, blocks, "migration: round ends"),
-        _ => {}
-    }
-    let Frame::Message(message) = frame else { return };
-    match message {
-        Message::Granted(granted) => {
+        Frame::Granted(granted) => {
             tracing::debug!(attempt = %granted.attempt, have_blocks = granted.have_blocks, "hand-over: slots reserved");
         }
-        Message::Resumed(resumed) => {
+        Frame::Resumed(resumed) => {
             let cells: u32 = resumed.stands.iter().map(|word| word.count_ones()).sum();
             tracing::debug!(attempt = %resumed.attempt, cells, "hand-over: what stands");
         }
-        Message::Resume { attempt, .. } => tracing::debug!(%attempt, "hand-over: goes on over another link"),
-        Message::Fin(fin) => tracing::debug!(attempt = %fin.attempt, cells = fin.cells, "hand-over: manifest leaves"),
-        Message::Received { attempt } => tracing::debug!(%attempt, "hand-over: all there"),
+        Frame::Resume { attempt, .. } => tracing::debug!(%attempt, "hand-over: goes on over another link"),
+        Frame::Fin(fin) => tracing::debug!(attempt = %fin.attempt, cells = fin.cells, "hand-over: manifest leaves"),
+        Frame::Received { attempt } => tracing::debug!(%attempt, "hand-over: all there"),
         _ => {}
     }
 }

@@ -5,9 +5,9 @@
 
 use std::collections::{HashMap, VecDeque};
 
-use millrace_core::engine::StepInput;
-use millrace_core::ids::AttemptId;
-use millrace_core::message::StepTimes;
+use millrace_types::engine::StepInput;
+use millrace_types::ids::AttemptId;
+use millrace_types::message::StepTimes;
 
 #[derive(Debug, Default)]
 pub(super) struct EngineTime {
@@ -71,8 +71,8 @@ impl EngineTime {
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::engine::StepRow;
-    use millrace_core::ids::RequestId;
+    use millrace_types::engine::StepRow;
+    use millrace_types::ids::RequestId;
 
     use super::*;
 

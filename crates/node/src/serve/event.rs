@@ -1,11 +1,12 @@
 //! What can happen to a node: everything the drive loop waits for, in one queue.
 
-use millrace_core::engine::EngineError;
-use millrace_core::ids::{AttemptId, ReplicaId};
-use millrace_core::message::{AdapterDigest, AdapterFailure, GpuDetails};
-use millrace_core::node::{LinkNo, NodeInput};
+use millrace_scheduler::node::NodeInput;
+use millrace_types::engine::EngineError;
+use millrace_types::ids::LinkNo;
+use millrace_types::ids::{AttemptId, ReplicaId};
+use millrace_types::message::{AdapterDigest, AdapterFailure, GpuDetails};
 
-use crate::link::{Link, LinkClosed};
+use millrace_net::link::{Link, LinkClosed};
 
 /// Events that may wait for the drive loop; links stop reading when it is full.
 pub(super) const EVENTS_MAX: usize = 4096;

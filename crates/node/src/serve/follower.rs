@@ -8,26 +8,27 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, Result, bail};
-use millrace_core::engine::FailureHandler;
-use millrace_core::message::Role;
 use millrace_probes::{HealthServer, Probe};
+use millrace_types::engine::FailureHandler;
+use millrace_types::message::Role;
 use rustix::process::{Signal, getppid, kill_process};
 use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 
-use super::args::NodeFlags;
 use super::health::Status;
-use super::hosts::{HostFlags, HostLinks};
+use super::hosts::HostLinks;
 use super::priority;
 use super::process::exit_on_signal;
 use super::weights::Weights;
-use crate::pki::Identity;
-use crate::shutdown::Shutdown;
-use crate::telemetry::{self, fatal};
+use millrace_net::pki::Identity;
+use millrace_net::shutdown::Shutdown;
+use millrace_options::HostFlags;
+use millrace_options::NodeFlags;
+use millrace_telemetry as telemetry;
+use millrace_telemetry::fatal;
 
 /// What the engine of a follower is given.
-#[non_exhaustive]
 pub struct Following {
     /// This host's place in the node.
     pub links: HostLinks,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use millrace_core::engine::RankGroup;
+use millrace_types::engine::RankGroup;
 use tokio::sync::Notify;
 
 /// The group of a node's engine, if it has one.

@@ -6,12 +6,12 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytesize::ByteSize;
-use millrace_core::batch::{BackgroundEnd, BackgroundStats, FlexStats};
-use millrace_core::device::DeviceReport;
-use millrace_core::message::{Load, TierLoad};
-use millrace_core::pool::PoolStats;
-use millrace_core::speculate::SpeculationStats;
 use millrace_probes::Probe;
+use millrace_scheduler::batch::{BackgroundEnd, BackgroundStats, FlexStats};
+use millrace_scheduler::pool::PoolStats;
+use millrace_types::device::DeviceReport;
+use millrace_types::message::{Load, TierLoad};
+use millrace_types::speculate::SpeculationStats;
 use prometheus::proto::MetricFamily;
 use prometheus::{Gauge, IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry, TextEncoder};
 use tokio::sync::watch;
@@ -20,7 +20,7 @@ use super::metrics::Metrics;
 use millrace_net::endpoint::Endpoint;
 
 use super::process::resident_bytes_max;
-use crate::shutdown::Shutdown;
+use millrace_net::shutdown::Shutdown;
 
 const STANDING_BY: &str = "standing by: other weights serve, until the coordinators and each role have these or until \
                            `millctl model switch`";

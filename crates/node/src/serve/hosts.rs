@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use millrace_checkpoint::HfOverrides;
-use millrace_net::address::HostPort;
-pub use millrace_options::HostFlags;
+use millrace_options::HostFlags;
 use millrace_options::NodeFlags;
+use millrace_types::address::HostPort;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
@@ -24,8 +24,8 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
 use super::weights::Weights;
-use crate::pki::{Identity, PeerIdentity, TLS_NAME};
-use crate::shutdown::Shutdown;
+use millrace_net::pki::{Identity, PeerIdentity, TLS_NAME};
+use millrace_net::shutdown::Shutdown;
 
 const ALPN: &[u8] = b"millrace-ranks/1";
 /// How long hosts wait for each other. One may still be scheduled, or downloading the model.
@@ -107,7 +107,6 @@ impl HostLinks {
     }
 
     /// A function that has `/readyz` name a phase of the engine's start.
-    #[doc(hidden)]
     pub fn phase_reporter(&self) -> impl Fn(&'static str) + Send + use<> {
         let status = self.weights.as_ref().map(|weights| weights.status.clone());
         move |phase| {
@@ -188,7 +187,8 @@ async fn dial(leader: &HostPort, tls: &TlsConnector, me: &PeerIdentity) -> io::R
     let (deadline, mut last) = (Instant::now() + GATHER_TIMEOUT, String::new());
     loop {
         let attempt = async {
-            let stream = TcpStream::connect(&leader.resolve(Ipv6Addr::UNSPECIFIED.into()).await?[..]).await?;
+            let stream =
+                TcpStream::connect(&millrace_net::address::resolve(leader, Ipv6Addr::UNSPECIFIED.into()).await?[..]).await?;
             authenticated(tls.connect(ServerName::try_from(TLS_NAME).map_err(io::Error::other)?, stream).await?.into(), me)
         };
         let error = match timeout(HANDSHAKE_TIMEOUT, attempt).await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
@@ -262,7 +262,7 @@ async fn receive(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unp
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::message::Role;
+    use millrace_types::message::Role;
 
     use super::*;
 
@@ -281,9 +281,7 @@ mod tests {
     #[test]
     fn flags_that_contradict_each_other_are_named() {
         let leader = |nnodes, node_rank, host: Option<&str>| {
-            let mut flags = HostFlags::default();
-            (flags.nnodes, flags.node_rank) = (nnodes, node_rank);
-            (flags.master_addr, flags.master_port) = (host.map(str::to_owned), 7);
+            let flags = HostFlags { nnodes, node_rank, master_addr: host.map(str::to_owned), master_port: 7, data_rank: None };
             super::leader(&flags)
                 .map_or_else(|error| error.to_string(), |leader| leader.map(|at| at.to_string()).unwrap_or_default())
         };

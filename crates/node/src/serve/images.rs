@@ -6,10 +6,10 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::Instant;
 
 use anyhow::Context;
-use millrace_core::batch::IMAGE_JOBS_MAX;
-use millrace_core::engine::{ImageEncoder, ImageJob};
-use millrace_core::message::FailKind;
-use millrace_core::node::NodeInput;
+use millrace_scheduler::batch::IMAGE_JOBS_MAX;
+use millrace_scheduler::node::NodeInput;
+use millrace_types::engine::{ImageEncoder, ImageJob};
+use millrace_types::message::FailKind;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 

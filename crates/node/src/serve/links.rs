@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use millrace_core::ids::{Epoch, NodeId, ReplicaId};
-use millrace_core::message::{Frame, Hello, Peer, ProbeOrder, ReplicaAddress, Role};
-use millrace_core::node::{LinkNo, NodeInput};
-use millrace_net::address::HostPort;
+use millrace_scheduler::node::NodeInput;
+use millrace_types::address::HostPort;
+use millrace_types::ids::LinkNo;
+use millrace_types::ids::{Epoch, NodeId, ReplicaId};
+use millrace_types::message::{Frame, Hello, Peer, ProbeOrder, ReplicaAddress, Role};
 use tokio::sync::{mpsc, watch};
 
 use super::event::Event;
@@ -16,10 +17,10 @@ use super::probes::Probes;
 use super::receiving::{StreamContext, receive_stream};
 use super::replicas::Told;
 use super::weights::Offer;
-use crate::dial::{Claims, Dialer};
-use crate::endpoint::{Accepting, Endpoint};
-use crate::link::{Link, LinkError, LinkReceiver};
-use crate::shutdown::Shutdown;
+use millrace_net::dial::{Claims, Dialer};
+use millrace_net::endpoint::{Accepting, Endpoint};
+use millrace_net::link::{Link, LinkError, LinkReceiver};
+use millrace_net::shutdown::Shutdown;
 
 /// Lists of replicas that wait; a further one is dropped, and comes again with the next link.
 pub(super) const LISTS_MAX: usize = 4;
@@ -121,6 +122,8 @@ impl Links {
     async fn serve(self, accepting: Accepting, offer: Option<Arc<Offer>>) {
         let connection = match accepting.finish().await {
             Ok(connection) => connection,
+            // The endpoint logs these at a bounded rate.
+            Err(millrace_net::endpoint::ConnectError::OtherProtocol { .. }) => return,
             Err(error) => return tracing::warn!(%error, "connection refused"),
         };
         let hello = self.hello.borrow().clone();
@@ -238,13 +241,13 @@ async fn read_cells(streams: StreamContext, no: LinkNo, link: Link) {
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::message::Message;
     use millrace_kernels::slab::KvSlab;
+    use millrace_types::message::Frame;
 
     use super::super::receiving::Gates;
     use super::*;
-    use crate::pki::Authority;
     use crate::serve::testing::endpoint;
+    use millrace_net::pki::Authority;
 
     /// Far more than anything takes that is going to come.
     const PATIENCE: Duration = Duration::from_secs(60);
@@ -272,7 +275,7 @@ mod tests {
             match tokio::time::timeout(PATIENCE, events.recv()).await.expect("in time").unwrap() {
                 Event::Up(_, _, Some(replica)) => return (replica.0, true),
                 Event::Down(_, Some(replica), _) => return (replica.0, false),
-                Event::Node(NodeInput::Frame(_, frame)) => assert_eq!(*frame, Frame::Message(Message::Ping)),
+                Event::Node(NodeInput::Frame(_, frame)) => assert_eq!(*frame, Frame::Ping),
                 _ => panic!("an event of something else"),
             }
         }

@@ -7,9 +7,9 @@ use std::collections::{HashMap, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-use millrace_core::engine::{MaskJob, Masker};
-use millrace_core::identity::Owner;
-use millrace_core::node::NodeInput;
+use millrace_scheduler::node::NodeInput;
+use millrace_types::engine::{MaskJob, Masker};
+use millrace_types::identity::Owner;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::mpsc;
 
@@ -145,9 +145,9 @@ fn run(masker: &Masker, job: &mut MaskJob) {
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::engine::TokenMask;
-    use millrace_core::ids::{AttemptId, RequestId};
-    use millrace_core::message::Options;
+    use millrace_types::engine::TokenMask;
+    use millrace_types::ids::{AttemptId, RequestId};
+    use millrace_types::message::Options;
 
     use super::*;
 

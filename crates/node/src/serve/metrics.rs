@@ -3,13 +3,13 @@
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 
-use millrace_core::message::{Load, LoadEnd, LoadSource, ModelIdentity};
 use millrace_net::lane::{PathStats, Paths};
+use millrace_types::message::{Load, LoadEnd, LoadSource, ModelIdentity};
 use parking_lot::Mutex;
 use prometheus::{Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry, exponential_buckets};
 
 use super::observe::steps::StepTimes;
-use crate::telemetry::vllm::{Pool, Vllm};
+use millrace_telemetry::vllm::{Pool, Vllm};
 
 #[derive(Debug)]
 pub(super) struct Metrics {
@@ -25,7 +25,7 @@ pub(super) struct Metrics {
     pub(super) stopped_steps: IntCounter,
     pub(super) failures: IntCounterVec,
     pub(super) short_load_tokens: IntCounterVec,
-    pub(super) adapters: parking_lot::Mutex<millrace_core::message::AdapterLoad>,
+    pub(super) adapters: parking_lot::Mutex<millrace_types::message::AdapterLoad>,
     /// The data connections, once the node has its endpoint.
     pub(super) paths: OnceLock<Arc<Paths>>,
     /// Unlike [`Load::running`], this includes sequences in prefill.
@@ -43,7 +43,7 @@ impl Metrics {
         let failures =
             IntCounterVec::new(Opts::new("attempts_failed_total", "Attempts that failed or were declined here"), &["cause"])?;
         // A series that begins at 1 shows no increase.
-        crate::telemetry::CAUSES.iter().for_each(|(_, cause)| failures.with_label_values(&[cause]).reset());
+        millrace_telemetry::CAUSES.iter().for_each(|(_, cause)| failures.with_label_values(&[cause]).reset());
         Ok(Self {
             vllm: Vllm::new(&model.name, model.layout.block_tokens),
             step_seconds: histogram("step_seconds", "Duration of an engine step", 0.001)?,
@@ -86,7 +86,7 @@ impl Metrics {
     pub(super) fn register_vllm(&self, registry: &Registry, load: &Load) -> prometheus::Result<()> {
         let mut pool = Pool::default();
         pool.add(&Load { running: self.running.load(Relaxed), ..*load });
-        crate::telemetry::vllm::register_adapters(registry, &[self.adapters.lock().clone()])?;
+        millrace_telemetry::vllm::register_adapters(registry, &[self.adapters.lock().clone()])?;
         self.vllm.register(registry, &pool)
     }
 }

@@ -6,8 +6,6 @@
 
 mod adapters;
 pub mod args;
-#[cfg_attr(clippy, deprecated = "kept for programs written against a release")]
-mod compat;
 mod compute;
 mod cpu_wait;
 mod drive;
@@ -33,6 +31,8 @@ mod stalls;
 mod storage;
 #[cfg(test)]
 mod testing;
+#[cfg(test)]
+mod tests;
 mod warnings;
 mod weights;
 
@@ -41,28 +41,19 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::{Context, Result};
-use millrace_core::batch::BatchConfig;
-use millrace_core::engine::{Engine, MemoryLimits};
-use millrace_core::ids::{Epoch, NodeId, ReplicaId, Time};
-use millrace_core::message::{Capabilities, Hello, Join, ModelIdentity, NodeDetails};
-use millrace_core::node::{Node, NodeSetup, RoleSetup};
 use millrace_kernels::slab::KvSlab;
-use millrace_net::address::HostPort;
+use millrace_scheduler::batch::BatchConfig;
+use millrace_scheduler::node::{Node, NodeSetup, RoleSetup};
+use millrace_types::address::HostPort;
+use millrace_types::engine::{Engine, EngineInfo, MemoryLimits};
+use millrace_types::ids::{Epoch, NodeId, ReplicaId, Time};
+use millrace_types::message::{Capabilities, Hello, Join, ModelIdentity, NodeDetails};
 use tokio::sync::{mpsc, watch};
 
-#[allow(deprecated)]
-pub use self::compat::NodeConfig;
-use self::compute::Compute;
-use crate::endpoint::Endpoint;
-use crate::pki::PeerIdentity;
-use crate::shutdown::Shutdown;
-
-/// The paths of the released command line.
-pub mod cli {
-    pub use super::args::TierOptions;
-    #[allow(deprecated)]
-    pub use super::compat::{NodeCli, NodeOptions};
-}
+use self::compute::{Compute, Overlap};
+use millrace_net::endpoint::Endpoint;
+use millrace_net::pki::PeerIdentity;
+use millrace_net::shutdown::Shutdown;
 
 /// What a node serves, and whom.
 struct Config {
@@ -76,7 +67,7 @@ struct Config {
     /// The shortest step deadline; 0 for none.
     step_timeout_us: u64,
     shutdown_timeout_us: u64,
-    roles: Option<RoleSetup>,
+    roles: RoleSetup,
     /// Empty for none.
     zone: String,
     /// Empty for none.
@@ -90,6 +81,7 @@ struct Parts {
     /// Its certificate says who the node is.
     endpoint: Endpoint,
     engine: Box<dyn Engine>,
+    info: EngineInfo,
     slab: Arc<KvSlab>,
     storage: storage::Setup,
     offer: Option<Arc<weights::Offer>>,
@@ -100,63 +92,74 @@ struct Parts {
 impl Config {
     /// Serves until shutdown. Fails if the cluster refuses the node, or its device or one of its threads is gone.
     async fn serve(mut self, parts: Parts) -> Result<()> {
-        let Parts { endpoint, mut engine, slab, storage, offer, shutdown, status } = parts;
-        let limits = engine.memory_limits();
+        let Parts { endpoint, mut engine, info, slab, storage, offer, shutdown, status } = parts;
+        let overlap = Overlap::of(&info);
+        let limits = info.memory_limits;
         self.lower_steps(&limits);
         let (hello, join) = self.introduction(&endpoint)?;
+
         let (events_tx, events) = mpsc::channel(event::EVENTS_MAX);
-        let pages = pages::Pages::new(slab).with_head_of(engine.as_ref())?;
+        let pages = pages::Pages::new(slab).with_head(info.head_kv.clone())?;
         let streams = receiving::StreamContext { gates: receiving::Gates::default(), pages, events: events_tx.clone() };
         self.adapter_copies.move_from_cache()?;
         let keeping = Arc::new(adapters::Keeping::new(self.adapter_copies.clone()));
         tokio::spawn(adapters::fetch_copies(keeping.clone(), endpoint.clone(), hello.clone(), events_tx.clone()));
         let dialer = links::Links::new(endpoint.clone(), hello, streams.clone(), keeping.clone());
-        if let Some(digest) = engine.config_digest() {
+        if let Some(digest) = info.config_digest {
             dialer.report_config(digest);
         }
-        let group = group::Group::watch(engine.group());
+        let group = group::Group::watch(info.group);
         let (replicas, told) = mpsc::channel(links::LISTS_MAX);
         tokio::spawn(dialer.clone().keep_uplinks(self.coordinators, told));
         tokio::spawn(dialer.clone().accept(offer.clone()));
-        let (name, windows, slab) = (join.name.clone(), engine.windows(), &streams.pages.model);
-        let slots = if slab.whole_slots() < slab.slots() { slab.slots() as u32 } else { self.batch.slots };
-        let mut setup = NodeSetup::new(join, self.batch);
-        setup.windows = windows.clone().map(|windows| (windows, slots));
-        setup.extra_pages = slab.extra_pages();
-        setup.head = engine.head_kv().map(|head| head.pages);
-        setup.tiers = Some(storage.config);
-        setup.roles = self.roles;
-        setup.zone = self.zone;
-        setup.shutdown_timeout_us = self.shutdown_timeout_us;
-        setup.speculation = engine.speculation();
-        (setup.async_scheduling, setup.takes_options_ahead) = (engine.schedules_async(), engine.takes_options_ahead());
-        setup.takes_late_masks = engine.takes_late_masks();
-        setup.device = engine.device_report();
-        (setup.reads_by_layer, setup.layer_pages_max) = (engine.reads_by_layer(), engine.layer_pages_max());
-        (setup.pipeline_depth, setup.step_timeout_us) = (engine.pipeline_depth(), self.step_timeout_us);
+
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let masks = engine.masker().map(|masker| masks::MaskWorkers::start(&masker, &events_tx, cores));
+        let masks = info.masker.map(|masker| masks::MaskWorkers::start(&masker, &events_tx, cores));
         let masks = masks.transpose().context("starting the threads for grammars")?;
-        setup.offloads_masks = masks.is_some();
-        let images = engine.image_encoder().map(|encoder| images::ImageWorkers::start(&encoder, &events_tx)).transpose()?;
-        setup.encodes_images = images.is_some();
-        let cache = engine.adapters();
-        setup.adapters_max = cache.as_ref().map_or(0, |cache| cache.capacity);
-        setup.max_lora_rank = cache.as_ref().map_or(0, |cache| u32::try_from(cache.rank_max).unwrap_or(u32::MAX));
-        setup.checks_engine = true;
-        let node = Node::from_setup(setup);
+        let images = info.image_encoder.map(|encoder| images::ImageWorkers::start(&encoder, &events_tx)).transpose()?;
+        let cache = info.adapters;
+
+        let name = join.name.clone();
+        let windows = info.windows;
+        let slab = &streams.pages.model;
+        // A paged slab has more physical blocks than whole ones, since a block outside the windows lacks their pages.
+        let slots = if slab.whole_slots() < slab.slots() { slab.slots() as u32 } else { self.batch.slots };
+        let node = Node::from_setup(NodeSetup {
+            join,
+            batch: self.batch,
+            windows: windows.clone().map(|windows| (windows, slots)),
+            extra_pages: slab.extra_pages(),
+            head: info.head_kv.map(|head| head.pages),
+            tiers: Some(storage.config),
+            speculation: info.speculation,
+            device: engine.device_report(),
+            reads_by_layer: info.reads_by_layer,
+            layer_pages_max: info.layer_pages_max,
+            offloads_masks: masks.is_some(),
+            encodes_images: images.is_some(),
+            adapters_max: cache.as_ref().map_or(0, |cache| cache.capacity),
+            max_lora_rank: cache.as_ref().map_or(0, |cache| u32::try_from(cache.rank_max).unwrap_or(u32::MAX)),
+            pipeline_depth: info.pipeline_depth,
+            async_scheduling: info.schedules_async,
+            takes_options_ahead: true,
+            takes_late_masks: info.takes_late_masks,
+            step_timeout_us: self.step_timeout_us,
+            shutdown_timeout_us: self.shutdown_timeout_us,
+            checks_engine: true,
+            roles: Some(self.roles),
+            zone: self.zone,
+        });
+
         let mut details = node.details();
         details.offers_model = offer.as_ref().map(|offer| offer.origin());
-        details.ranks = engine.ranks();
-        details.answers_probes = true;
-        details.takes_standby = true;
-        details.sampling_defaults = engine.sampling_defaults();
-        details.tokenizer_content = engine.tokenizer_content();
-        details.template_digest = engine.template_digest();
+        details.ranks = info.ranks;
+        details.sampling_defaults = info.sampling_defaults;
+        details.tokenizer_content = info.tokenizer_content;
+        details.template_digest = info.template_digest;
         details.rollout = self.rollout;
         let remote_weights = warnings::of_remote_weights(&self.placement);
         details.cpu_placement = self.placement.summary;
-        let lasting = engine.warnings().into_iter().chain(self.placement.warning).chain(remote_weights).collect();
+        let lasting = info.warnings.into_iter().chain(self.placement.warning).chain(remote_weights).collect();
         let warnings = warnings::Warnings::new(lasting, slab, self.model.layout.block_tokens);
         details.gpu = engine.gpu();
         details.warnings = warnings.current(Time(0));
@@ -166,9 +169,9 @@ impl Config {
         details.data_parallel = group.ranks.as_ref().map(|ranks| ranks.details());
         details.adapters = cache.iter().flat_map(|cache| cache.declared.clone()).collect();
         details.copies_adapters = cache.is_some();
-        details.shares_adapters = true;
+
         let adapters = cache.map(|cache| adapters::AdapterWorkers::new(cache, self.adapter_copies, events_tx.clone()));
-        let compute = Compute::start(engine, events_tx, self.by_layer).context("starting the engine's thread")?;
+        let compute = Compute::start(engine, overlap, events_tx, self.by_layer).context("starting the engine's thread")?;
         let drive = drive::Drive {
             name,
             began: Instant::now(),

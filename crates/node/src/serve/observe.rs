@@ -7,14 +7,14 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use millrace_core::engine::StepInput;
-use millrace_core::ids::AttemptId;
-use millrace_core::message::{FailKind, Finish, Frame, HandoverStats, Message, ModelIdentity, ShortLoad, Ticket, TokenOut};
-use millrace_core::node::{Node, NodeInput, NodeOutput, Note};
-use millrace_core::speculate::SpeculationStats;
+use millrace_scheduler::node::{Node, NodeInput, NodeOutput, Note};
+use millrace_types::engine::StepInput;
+use millrace_types::ids::AttemptId;
+use millrace_types::message::{FailKind, Finish, Frame, HandoverStats, ModelIdentity, ShortLoad, Ticket, TokenOut};
+use millrace_types::speculate::SpeculationStats;
 
 use super::metrics::Metrics;
-use crate::telemetry::trace::{Context, Span};
+use millrace_telemetry::trace::{Context, Span};
 
 /// The shortest time between two log lines about speculative decoding.
 const SPECULATION_LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -71,7 +71,12 @@ impl Observer {
 
     fn received(&mut self, frame: &Frame) {
         match frame {
-            Frame::Message(message) => self.received_message(message),
+            Frame::Fin(fin) => _ = self.attempts.entry(fin.attempt).and_modify(|attempt| attempt.received_pages = fin.cells),
+            Frame::Granted(granted) => {
+                if let Some(attempt) = self.attempts.get_mut(&granted.attempt) {
+                    attempt.transfer.get_or_insert_with(Instant::now);
+                }
+            }
             Frame::Assignment(assignment) if !assignment.is_background => self.begin(&assignment.ticket, false),
             Frame::OpenTransfer(open) => self.begin(&open.assignment.ticket, true),
             _ => {}
@@ -81,7 +86,6 @@ impl Observer {
     /// Gives the scope for what is logged while the output is carried out.
     pub(super) fn output(&mut self, output: &NodeOutput) -> Option<tracing::Span> {
         let logged = match output {
-            NodeOutput::Send(_, Frame::Message(message)) => self.sent(message),
             NodeOutput::Send(_, Frame::ScoredToken(scored)) => {
                 scored.draft.into_iter().for_each(|outcome| self.metrics.vllm.verified(outcome));
                 for short in &scored.short_loads {
@@ -90,6 +94,7 @@ impl Observer {
                 self.token(&scored.token)
             }
             NodeOutput::Send(_, Frame::OpenTransfer(open)) => Some(open.assignment.ticket.attempt),
+            NodeOutput::Send(_, frame) => self.sent(frame),
             NodeOutput::Step(step) => {
                 self.metrics.step_times.lock().begun(step);
                 self.step(step)
@@ -142,18 +147,6 @@ impl Observer {
         }
     }
 
-    fn received_message(&mut self, message: &Message) {
-        match message {
-            Message::Fin(fin) => _ = self.attempts.entry(fin.attempt).and_modify(|attempt| attempt.received_pages = fin.cells),
-            Message::Granted(granted) => {
-                if let Some(attempt) = self.attempts.get_mut(&granted.attempt) {
-                    attempt.transfer.get_or_insert_with(Instant::now);
-                }
-            }
-            _ => {}
-        }
-    }
-
     fn begin(&mut self, ticket: &Ticket, receives: bool) {
         let now = Instant::now();
         self.attempts.entry(ticket.attempt).or_insert(Attempt {
@@ -170,17 +163,17 @@ impl Observer {
         });
     }
 
-    fn sent(&mut self, message: &Message) -> Option<AttemptId> {
-        match message {
-            Message::Handover(stats) => self.transferred(stats),
-            Message::Declined { attempt, kind, .. } => self.failed(*attempt, *kind),
-            Message::Granted(granted) => {
+    fn sent(&mut self, frame: &Frame) -> Option<AttemptId> {
+        match frame {
+            Frame::Handover(stats) => self.transferred(stats),
+            Frame::Declined { attempt, kind, .. } => self.failed(*attempt, *kind),
+            Frame::Granted(granted) => {
                 let attempt = self.attempts.get_mut(&granted.attempt)?;
                 attempt
                     .advance("kv.reserve", Some("kv.receive"), |span| span.count("millrace.kv.cached_blocks", granted.have_blocks));
                 Some(granted.attempt)
             }
-            Message::Received { attempt: id } => {
+            Frame::Received { attempt: id } => {
                 let attempt = self.attempts.get_mut(id)?;
                 let bytes = attempt.received_pages.saturating_mul(self.page_bytes);
                 if attempt.advance("kv.receive", Some("decode"), |span| span.count("millrace.kv.bytes", bytes)) {
@@ -189,9 +182,9 @@ impl Observer {
                 }
                 Some(*id)
             }
-            Message::Fin(fin) => Some(fin.attempt),
-            Message::Resumed(resumed) => Some(resumed.attempt),
-            Message::Resume { attempt, .. } => Some(*attempt),
+            Frame::Fin(fin) => Some(fin.attempt),
+            Frame::Resumed(resumed) => Some(resumed.attempt),
+            Frame::Resume { attempt, .. } => Some(*attempt),
             _ => None,
         }
     }
@@ -257,7 +250,7 @@ impl Observer {
     }
 
     fn failed(&mut self, id: AttemptId, kind: FailKind) -> Option<AttemptId> {
-        let cause = crate::telemetry::cause(kind);
+        let cause = millrace_telemetry::cause(kind);
         self.metrics.failures.with_label_values(&[cause]).inc();
         self.attempts.get_mut(&id)?.abort(|span| span.fail(cause));
         Some(id)

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
-use millrace_core::engine::Engine;
-use millrace_core::ids::Slot;
 use millrace_kernels::slab::KvSlab;
+use millrace_types::engine::HeadKv;
+use millrace_types::ids::Slot;
 
 /// Slabs with the same slots and page size, in the order of their pages.
 #[derive(Clone)]
@@ -19,9 +19,9 @@ impl Pages {
         Self { model, head: Arc::default() }
     }
 
-    /// With those of the engine's head, if it has one.
-    pub(super) fn with_head_of(self, engine: &dyn Engine) -> Result<Self> {
-        let Some(head) = engine.head_kv() else { return Ok(self) };
+    /// With those of the engine's draft head, if it has one.
+    pub(super) fn with_head(self, head: Option<HeadKv>) -> Result<Self> {
+        let Some(head) = head else { return Ok(self) };
         Ok(Self { head: head.memory.downcast().ok().context("the KV memory of the draft head is not a list of slabs")?, ..self })
     }
 

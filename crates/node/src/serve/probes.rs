@@ -9,14 +9,14 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail};
-use millrace_core::message::{Frame, Hello, PROBE_MS_MAX, PathProbe, ProbeOrder, ProbeReport, ProbeTarget};
+use millrace_types::message::{Frame, Hello, PROBE_MS_MAX, PathProbe, ProbeOrder, ProbeReport, ProbeTarget};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use self::rate::{Arrival, STREAM_TIME};
-use crate::dial::{DialError, Dialer};
-use crate::endpoint::Endpoint;
-use crate::link::{Link, LinkError, LinkReceiver};
+use millrace_net::dial::{DialError, Dialer};
+use millrace_net::endpoint::Endpoint;
+use millrace_net::link::{Link, LinkError, LinkReceiver};
 
 /// Probes that a node runs at once, and that it answers at once. A further one has no result.
 const PROBES_MAX: usize = 16;
@@ -84,7 +84,7 @@ impl Probes {
             Ok(Err(error)) => return Some(PathProbe::ControlFailed(error.to_string())),
             Err(_) => return Some(PathProbe::ControlFailed(format!("{}: no answer in time", dialer.address))),
         };
-        // The target speaks first, so a release without probes is sent no frame of theirs.
+        // The target speaks first, to say whether it is busy with other probes.
         if timeout_at(deadline, next_echo(&mut receiver)).await.ok()?.ok()? == BUSY {
             return None;
         }
@@ -177,13 +177,13 @@ async fn next_echo(receiver: &mut LinkReceiver) -> Result<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::ids::{Epoch, NodeId};
-    use millrace_core::message::{Message, Role};
+    use millrace_types::ids::{Epoch, NodeId};
+    use millrace_types::message::Role;
     use tokio::sync::mpsc;
 
     use super::*;
-    use crate::pki::Authority;
     use crate::serve::testing::endpoint;
+    use millrace_net::pki::Authority;
 
     fn hello(name: &str) -> Hello {
         Hello { cluster: "demo".into(), name: name.into(), instance: 1, node: NodeId(1), epoch: Epoch(1), model: None }
@@ -242,18 +242,5 @@ mod tests {
         pair.order.target.as_mut().unwrap().name = "other".into();
         let path = pair.prober.run(pair.order, &hello("p")).await.path;
         assert!(matches!(&path, Some(PathProbe::ControlFailed(reason)) if reason.contains("not \"other\"")), "{path:?}");
-    }
-
-    #[tokio::test]
-    async fn a_target_that_knows_no_probes_gets_no_frame() {
-        let mut pair = pair();
-        let released = async {
-            let (link, mut receiver) = pair.accepted.recv().await.unwrap();
-            link.send_frame(&Message::Lanes { port: 1 }.into()).unwrap();
-            receiver.receive().await
-        };
-        let hello = hello("p");
-        let (report, frame) = tokio::join!(pair.prober.run(pair.order, &hello), released);
-        assert_eq!((report.path, frame), (None, None));
     }
 }

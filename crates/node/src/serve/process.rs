@@ -5,23 +5,24 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
-use millrace_core::engine::Engine;
-use millrace_core::message::{ModelIdentity, Role};
 use millrace_kernels::slab::KvSlab;
 use millrace_probes::HealthServer;
+use millrace_types::engine::Engine;
+use millrace_types::message::{ModelIdentity, Role};
 use tokio::sync::watch;
 
-use super::args::{NodeFlags, bind, check_listen, config};
-#[allow(deprecated)]
-pub use super::compat::{run, run_cli};
+use super::args::{bind, check_listen, config};
 use super::health::{NodeProbe, Status};
-use super::hosts::{HostFlags, HostLinks};
+use super::hosts::HostLinks;
 use super::weights::Weights;
 use super::{Parts, priority};
-use crate::pki::Identity;
-use crate::renew;
-use crate::shutdown::Shutdown;
-use crate::telemetry::{self, fatal, otlp};
+use millrace_net::pki::Identity;
+use millrace_net::renew;
+use millrace_net::shutdown::Shutdown;
+use millrace_options::HostFlags;
+use millrace_options::NodeFlags;
+use millrace_telemetry as telemetry;
+use millrace_telemetry::{fatal, otlp};
 
 /// Time for the exit handlers of libraries.
 const EXIT_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(10);
@@ -113,7 +114,7 @@ fn run_to_end(role: Role, args: &NodeFlags, hosts: &HostFlags, open: Open<'_>) -
     let weights = Weights::new(Some(endpoint.clone()), status.clone(), links.count);
     let links = links.with_weights(weights.clone());
     log_placement(args);
-    let cpus = millrace_options::placement::Topology::of_process().parallelism();
+    let cpus = millrace_host::topology::Topology::of_process().parallelism();
     if cpus < args.threads() {
         tracing::warn!(threads = args.threads(), cpus, "--threads exceeds the CPUs that the affinity mask and the CPU quota allow");
     }
@@ -123,7 +124,8 @@ fn run_to_end(role: Role, args: &NodeFlags, hosts: &HostFlags, open: Open<'_>) -
         opened.slab.populate().context("taking the KV pool's memory (--kv-populate)")?;
     }
     loading.abort();
-    let storage = super::storage::Setup::new(&args.tiers, &opened.identity, opened.engine.as_ref(), opened.slab.whole_slots())?;
+    let info = opened.engine.info();
+    let storage = super::storage::Setup::new(&args.tiers, &opened.identity, &info, opened.slab.whole_slots())?;
     let mut config = config(args, opened.identity, opened.positions);
     config.batch.slots = opened.slab.whole_slots().try_into().context("the KV pool has too many blocks")?;
     let offer = weights.offer().map(Arc::new);
@@ -138,7 +140,7 @@ fn run_to_end(role: Role, args: &NodeFlags, hosts: &HostFlags, open: Open<'_>) -
             let _ = writeln!(std::io::stdout(), "ready {{\"name\":\"{name}\",\"quic\":\"{quic}\",\"pid\":{pid}{health}}}");
         }
         tokio::spawn(renew::keep_renewed(endpoint.clone(), args.certs.clone(), renew::LOOK_INTERVAL, shutdown.clone()));
-        config.serve(Parts { endpoint, engine: opened.engine, slab: opened.slab, storage, offer, shutdown, status }).await
+        config.serve(Parts { endpoint, engine: opened.engine, info, slab: opened.slab, storage, offer, shutdown, status }).await
     });
     runtime.shutdown_background();
     result

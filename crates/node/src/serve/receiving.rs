@@ -5,24 +5,25 @@ use std::io::{self, IoSliceMut};
 use std::ops::Range;
 use std::sync::Arc;
 
-use millrace_core::identity::cell_digest;
-use millrace_core::ids::{AttemptId, BlockHash, Generation};
-use millrace_core::layout::Windows;
-use millrace_core::node::{LinkNo, NodeInput};
-use millrace_core::pool::PageOp;
-use millrace_core::tier::Key;
-use millrace_core::tier::record::Format;
-use millrace_core::transfer::gate::{Gate, Place, Standing};
-use millrace_core::transfer::{Cells, Span};
 use millrace_kernels::slab::CellMut;
+use millrace_scheduler::node::NodeInput;
+use millrace_scheduler::pool::PageOp;
+use millrace_scheduler::tier::Key;
+use millrace_scheduler::tier::record::Format;
+use millrace_scheduler::transfer::gate::{Gate, Place, Standing};
+use millrace_scheduler::transfer::{Cells, Span};
 use millrace_storage::{FillPages, PageRow};
+use millrace_types::identity::cell_digest;
+use millrace_types::ids::LinkNo;
+use millrace_types::ids::{AttemptId, BlockHash, Generation};
+use millrace_types::layout::Windows;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::mpsc;
 
 use super::event::Event;
 use super::pages::Pages;
-use crate::cells::CellsReader;
-use crate::lane::Arriving;
+use millrace_net::cells::CellsReader;
+use millrace_net::lane::Arriving;
 
 /// The gate of an attempt. Its lock is held neither during a copy nor across a wait.
 type Entry = Arc<Mutex<OpenGate>>;

@@ -4,9 +4,9 @@
 
 use std::collections::BTreeMap;
 
-use millrace_core::ids::ReplicaId;
-use millrace_core::message::{REPLICAS_TOLD_MAX, ReplicaAddress};
-use millrace_net::address::HostPort;
+use millrace_types::address::HostPort;
+use millrace_types::ids::ReplicaId;
+use millrace_types::message::{REPLICAS_TOLD_MAX, ReplicaAddress};
 
 /// What replicas tell of one another.
 pub(super) struct Told {

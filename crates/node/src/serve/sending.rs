@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use bytesize::ByteSize;
-use millrace_core::identity::cell_digest;
-use millrace_core::ids::{AttemptId, BlockHash, SlotRef};
-use millrace_core::message::CellsHeader;
-use millrace_core::node::{NodeInput, SpanJob};
-use millrace_core::transfer::Span;
 use millrace_kernels::slab::SharedCell;
+use millrace_scheduler::node::{NodeInput, SpanJob};
+use millrace_scheduler::transfer::Span;
+use millrace_types::identity::cell_digest;
+use millrace_types::ids::{AttemptId, BlockHash, SlotRef};
+use millrace_types::message::CellsHeader;
 use quinn::VarInt;
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
@@ -25,9 +25,9 @@ use super::event::Event;
 use super::pages::Pages;
 use super::receiving::StreamContext;
 use super::weights::KvTraffic;
-use crate::endpoint::CloseCode;
-use crate::lane::Lane;
-use crate::link::Link;
+use millrace_net::endpoint::CloseCode;
+use millrace_net::lane::Lane;
+use millrace_net::link::Link;
 
 /// Time for the peer's transport to acknowledge a span: far more than it takes. At more the lane is closed, and so its link, or a peer that
 /// acknowledges everything but KV would keep the slots for ever.
@@ -167,12 +167,12 @@ fn lend_cells(pages: &Pages, cells: &[(u16, u32, SlotRef, BlockHash)], span: one
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::message::Role;
+    use millrace_types::message::Role;
 
     use super::*;
-    use crate::endpoint::Target;
-    use crate::pki::Authority;
     use crate::serve::testing::endpoint;
+    use millrace_net::endpoint::Target;
+    use millrace_net::pki::Authority;
 
     #[test]
     fn spans_queue_for_a_mock_wire() {

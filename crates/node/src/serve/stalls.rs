@@ -1,6 +1,6 @@
 //! Notices that the node's process has stood still, so that `millctl doctor` does not blame the network for the links that it lost.
 
-use millrace_core::ids::Time;
+use millrace_types::ids::Time;
 
 /// The event loop wakes several times a second. A shorter pause closes no link.
 const STALL_MIN_US: u64 = 1_000_000;

@@ -17,23 +17,23 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
 use anyhow::{Context, Result, ensure};
-use millrace_core::engine::Engine;
-use millrace_core::identity::Owner;
-use millrace_core::layout::Windows;
-use millrace_core::message::{ModelIdentity, StoredKv};
-use millrace_core::node::{Node, NodeInput};
-use millrace_core::tier::record::Format;
-use millrace_core::tier::{Job, Limits, Medium, NodeSizes, TierConfig};
+use millrace_scheduler::node::{Node, NodeInput};
+use millrace_scheduler::tier::record::Format;
+use millrace_scheduler::tier::{Job, Limits, Medium, NodeSizes, TierConfig};
 use millrace_storage::{Config, Driver};
+use millrace_types::engine::EngineInfo;
+use millrace_types::identity::Owner;
+use millrace_types::layout::Windows;
+use millrace_types::message::{ModelIdentity, StoredKv};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::sync::mpsc;
 
 use self::files::SystemFiles;
 use self::pool::NodePool;
 use self::threads::Threads;
-use super::args::TierOptions;
 use super::event::Event;
 use super::receiving::StreamContext;
+use millrace_options::TierOptions;
 
 /// The files that the loads of one tier keep open. A history of 100,000 tokens of Llama 70B has about 530.
 const OPEN_FILES_MAX: u64 = 8192;
@@ -51,39 +51,32 @@ pub(super) struct Setup {
 
 impl Setup {
     /// Checks the flags and locks the disk. Any other trouble with storage only takes its drive or its tier down.
-    pub(super) fn new(options: &TierOptions, model: &ModelIdentity, engine: &dyn Engine, pool_blocks: usize) -> Result<Self> {
+    pub(super) fn new(options: &TierOptions, model: &ModelIdentity, engine: &EngineInfo, pool_blocks: usize) -> Result<Self> {
         let format = Format::new(model.fingerprint(), model.layout.layers, model.layout.cell_bytes());
-        // Other models keep the records that nodes of release 9a27f77 read.
-        let windows = engine.windows();
-        let has_states = windows.as_ref().is_some_and(Windows::are_states);
-        let whole_format = if windows.is_some() && !has_states || engine.has_mixed_pages() { format.packed() } else { format };
-        let format = if has_states { format.packed() } else { whole_format };
-        let head = engine.head_kv().map(|head| format.of_head(head.pages));
+        let windows = engine.windows.clone();
+        let format = if windows.is_some() || engine.has_mixed_pages { format.packed() } else { format };
+        let head = engine.head_kv.as_ref().map(|head| format.of_head(head.pages));
         let head_bytes = head.map_or(0, |head| head.bytes() as u64);
         let bare = windows.as_ref().map(|windows| bare_bytes(&format, windows));
         let sizes = NodeSizes { layout: model.layout, pool_blocks, bare_bytes: bare.unwrap_or(format.bytes() as u64), head_bytes };
         let defaults = TierConfig::of_node(&sizes, windows.as_ref());
-        let mut config = options::config(options, whole_format.bytes() as u64 + head_bytes, defaults)?;
+        let mut config = options::config(options, format.bytes() as u64 + head_bytes, defaults)?;
         config.bare_record_bytes = bare.map(|bytes| bytes + head_bytes);
         config.window_record_bytes = windows.as_ref().map_or(0, |windows| format.bytes_with(windows.window_pages() as u16) as u64);
-        let driver_config = |medium: Medium, paths: Vec<PathBuf>, limits: Limits| {
-            let mut own = Config::new(medium, paths, format, rand::random());
-            own.whole_format = whole_format;
-            own.head = head;
-            own.windows.clone_from(&windows);
-            own.weight_format = engine.weight_format();
-            own.group_blocks = config.shared_run_blocks;
-            own.bytes_max = limits.bytes;
-            own.stores_by_layer = config.reads_into_slots;
-            own.open_files_max = open_files_max();
-            own
+        let driver_config = |medium: Medium, paths: Vec<PathBuf>, limits: Limits| Config {
+            head,
+            windows: windows.clone(),
+            weight_format: engine.weight_format.clone(),
+            group_blocks: config.shared_run_blocks,
+            bytes_max: limits.bytes,
+            stores_by_layer: config.reads_into_slots,
+            open_files_max: open_files_max(),
+            ..Config::new(medium, paths, format, rand::random())
         };
         let mut setup = Self { config, ..Self::default() };
         if let Some(limits) = config.disk {
             let paths = options.kv_disk.iter().chain(&options.kv_extra_disk).cloned().collect();
-            let mut own = driver_config(Medium::Disk, paths, limits);
-            own.slots = options.kv_disk_slots;
-            let disk = setup.driver(own);
+            let disk = setup.driver(Config { slots: options.kv_disk_slots, ..driver_config(Medium::Disk, paths, limits) });
             claim(&disk)?;
             setup.drivers.push(disk);
         }

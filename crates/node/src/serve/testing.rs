@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use millrace_core::message::Role;
 use millrace_net::endpoint::{Endpoint, EndpointConfig};
 use millrace_net::pki::{Authority, Identity};
+use millrace_types::message::Role;
 
 /// An endpoint with a new certificate, and timeouts that a loaded machine does not reach.
 pub(super) fn endpoint(authority: &Authority, dir: &Path, role: Role, name: &str) -> Endpoint {

@@ -2,10 +2,10 @@
 //! and KV that takes QUIC within one host.
 
 use bytesize::ByteSize;
-use millrace_core::device::KvOffload;
-use millrace_core::engine::{StepInput, StepRow};
-use millrace_core::ids::Time;
 use millrace_kernels::slab::KvSlab;
+use millrace_types::device::KvOffload;
+use millrace_types::engine::{StepInput, StepRow};
+use millrace_types::ids::Time;
 
 const SHMEM_SETTING: &str = "/sys/kernel/mm/transparent_hugepage/shmem_enabled";
 /// Freeing small pages of shared memory takes about 0.3 s a GiB, so a pool of this size delays an exit by 20 s.
@@ -111,8 +111,8 @@ fn small_pages(slab: &KvSlab, setting: &str) -> Option<Warning> {
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::ids::AttemptId;
     use millrace_kernels::slab::{SharedSlab, SlabShape};
+    use millrace_types::ids::AttemptId;
 
     use super::*;
 

@@ -18,8 +18,8 @@ use anyhow::{Context, Result, bail, ensure};
 use millrace_checkpoint::HfOverrides;
 use millrace_checkpoint::hub::peers::Agreed;
 use millrace_checkpoint::hub::{Hub, ModelId};
-use millrace_core::message::{Hello, WeightsAnswer, WeightsQuery, WeightsSource};
 use millrace_options::{CLUSTER_MODEL, NodeFlags};
+use millrace_types::message::{Hello, WeightsAnswer, WeightsQuery, WeightsSource};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -29,9 +29,9 @@ use self::fetch::Fetcher;
 pub(super) use self::offer::{KvTraffic, Offer};
 use self::seeker::{Heard, Seeker, Step};
 use super::health::{Phase, Status};
-use crate::endpoint::{Endpoint, EndpointConfig};
-use crate::pki::Identity;
-use crate::shutdown::Shutdown;
+use millrace_net::endpoint::{Endpoint, EndpointConfig};
+use millrace_net::pki::Identity;
+use millrace_net::shutdown::Shutdown;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
@@ -116,9 +116,11 @@ impl Weights {
     ) -> Result<Option<(PathBuf, String)>> {
         let endpoint = self.endpoint.clone().map_or_else(|| bind_for_follower(node), Ok)?;
         let hello = Hello::for_weights(endpoint.me().cluster.clone(), endpoint.me().name.clone(), rand::random());
-        let mut query = WeightsQuery::default();
-        query.model = node.model_name.clone().or_else(|| wanted.id().map(ModelId::name)).unwrap_or_default();
-        query.zone = node.zone.clone().unwrap_or_default();
+        let query = WeightsQuery {
+            model: node.model_name.clone().or_else(|| wanted.id().map(ModelId::name)).unwrap_or_default(),
+            claims: false,
+            zone: node.zone.clone().unwrap_or_default(),
+        };
         let mut coordinators = Coordinators::new(endpoint.clone(), hello.clone(), &node.coordinators, query);
         let may_download = !hub.offline && matches!(wanted, Wanted::Id { commit: Some(_), .. });
         let timeout = Duration::from_secs(node.peer_weights_timeout.into());

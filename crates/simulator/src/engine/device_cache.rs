@@ -4,10 +4,10 @@
 
 use std::ops::Range;
 
-use millrace_core::device::{DeviceMemory, DeviceReport, KvOffload};
-use millrace_core::engine::{StepInput, StepRow};
-use millrace_core::ids::{Slot, Time};
-use millrace_core::layout::Windows;
+use millrace_types::device::{DeviceMemory, DeviceReport, KvOffload};
+use millrace_types::engine::{StepInput, StepRow};
+use millrace_types::ids::{Slot, Time};
+use millrace_types::layout::Windows;
 
 use crate::Setup;
 use crate::node::Host;
@@ -41,9 +41,7 @@ impl DeviceCache {
         let mut ring = vec![ABSENT; head as usize];
         ring.push((head, head));
         let memories = setup.device_memories(&host.pool, host.blocks.device).expect("the pools were sized for these ranks");
-        let mut plain = DeviceMemory::default();
-        plain.total_bytes = host.blocks.device as usize;
-        plain.block_bytes = 1;
+        let plain = DeviceMemory { total_bytes: host.blocks.device as usize, block_bytes: 1, ..Default::default() };
         let with_kv = memories.iter().filter(|memory| memory.total_bytes > 0);
         let budget = with_kv.min_by_key(|memory| memory.total_bytes / memory.block_bytes.max(1)).copied().unwrap_or(plain);
         let bytes = RecordBytes::new(setup, setup.model.layout);
@@ -66,13 +64,14 @@ impl DeviceCache {
     }
 
     pub fn report(&self) -> DeviceReport {
-        let mut report = DeviceReport::default();
-        report.blocks = self.blocks;
-        report.memories.clone_from(&self.memories);
-        report.offload = self.offload;
-        // Only a change of the bytes is read.
-        report.streamed_bytes = self.streamed_blocks;
-        report
+        DeviceReport {
+            blocks: self.blocks,
+            memories: self.memories.clone(),
+            offload: self.offload,
+            // Only a change of the bytes is read.
+            streamed_bytes: self.streamed_blocks,
+            ..Default::default()
+        }
     }
 
     /// The slot's content has changed in host memory.

@@ -1,12 +1,12 @@
-//! The files of shared storage, without their contents. `millrace_core::tier::shared` decides where a block is, as on a real node.
+//! The files of shared storage, without their contents. `millrace_scheduler::tier::shared` decides where a block is, as on a real node.
 
 use std::collections::BTreeMap;
 
-use millrace_core::identity::Owner;
-use millrace_core::ids::{BlockHash, Time};
-use millrace_core::tier::run::{RunPages, RunWrite};
-use millrace_core::tier::shared::{Added, Files, Group, Plan, window_file};
-use millrace_core::tier::{Done, Found, Key, Read, Step, Sweep, Usage, Want};
+use millrace_scheduler::tier::run::{RunPages, RunWrite};
+use millrace_scheduler::tier::shared::{Added, Files, Group, Plan, window_file};
+use millrace_scheduler::tier::{Done, Found, Key, Read, Step, Sweep, Usage, Want};
+use millrace_types::identity::Owner;
+use millrace_types::ids::{BlockHash, Time};
 
 use super::RecordBytes;
 
@@ -73,7 +73,7 @@ impl SharedFiles {
         match write.pages {
             RunPages::Window if self.has_any_window(&write.key) => Plan::Singles(Vec::new()),
             RunPages::Window => Plan::Singles(vec![0]),
-            _ => group.plan(self),
+            RunPages::Bare => group.plan(self),
         }
     }
 
@@ -167,7 +167,6 @@ impl SharedFiles {
                     usage.blocks = self.directories.iter().flat_map(BTreeMap::values).map(|file| file.blocks.len() as u64).sum();
                     return usage;
                 }
-                other => unreachable!("no simulated sweep does {other:?}"),
             }
         }
     }
@@ -176,9 +175,10 @@ impl SharedFiles {
         for (directory, files) in (0..).zip(&mut self.directories) {
             files.retain(|key, file| {
                 match sweep.listed(key) {
-                    Want::Metadata => {
-                        sweep.found(directory, &Found::new(*key, file.bytes(bytes), file.stamp.0 as i64 - now.0 as i64))
-                    }
+                    Want::Metadata => sweep.found(
+                        directory,
+                        &Found { key: *key, bytes: file.bytes(bytes), stamp_us: file.stamp.0 as i64 - now.0 as i64 },
+                    ),
                     Want::Blocks if file.blocks.len() > 1 => sweep.found_run(key, &file.blocks),
                     Want::Removal => return false,
                     _ => {}

@@ -1,7 +1,7 @@
 //! Data-parallel groups under the product's scheduler and router.
 
 use millrace_checkpoint::spec::Parallel;
-use millrace_core::cluster::NodeState;
+use millrace_cluster::cluster::NodeState;
 
 use super::*;
 

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use millrace_control::health::Trouble;
+use millrace_admin::health::Trouble;
 use millrace_control::request::RequestState;
-use millrace_core::ids::RequestId;
+use millrace_types::ids::RequestId;
 
 use super::*;
 

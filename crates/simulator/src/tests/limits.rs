@@ -24,8 +24,7 @@ fn only_unstated_limits_are_lowered_and_only_for_a_small_pool() {
     let mut setup = on_h100s("qwen3-32b", Precision::Bf16, Parallel::SINGLE);
     assert_eq!(step(&setup), (1024, 128));
     let lowered_tokens = setup.device_tokens(&setup.decode).unwrap();
-    let mut flags = StepFlags::default();
-    flags.step_tokens = Some(8192);
+    let mut flags = StepFlags { step_tokens: Some(8192), ..Default::default() };
     setup.size_steps(flags);
     assert_eq!(step(&setup).0, 8192);
     assert!(step(&setup).1 < 1024);

@@ -1,6 +1,6 @@
 //! Conversations of 100,000 tokens with hybrid models, in pools that are full: each request resumes where its breakpoints said.
 
-use millrace_core::message::{Breakpoint, BreakpointKind, Retain};
+use millrace_types::message::{Breakpoint, BreakpointKind, Retain};
 
 use super::*;
 
@@ -17,7 +17,7 @@ struct Cluster {
 
 /// So many tokens that no other `topic` has.
 fn text(topic: u32, tokens: u32) -> Vec<u32> {
-    (0..tokens).map(|at| (millrace_core::sampling::mix(u64::from(topic) << 32 | u64::from(at)) % 100_000) as u32).collect()
+    (0..tokens).map(|at| (millrace_types::sampling::mix(u64::from(topic) << 32 | u64::from(at)) % 100_000) as u32).collect()
 }
 
 /// A chat whose last question ends after `question` tokens, and whose last message is the last `TURN_TOKENS`.

@@ -3,8 +3,9 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-use millrace_control::types::{SESSION_RETRY_AFTER_S, SESSIONS_FULL_PREFIX};
-use millrace_core::sampling::mix;
+use millrace_control::failure::FailureReason;
+use millrace_control::types::SESSION_RETRY_AFTER_S;
+use millrace_types::sampling::mix;
 
 use super::*;
 
@@ -132,7 +133,7 @@ impl Run {
                 self.agents[at].turn += 1;
                 self.add_turn(at);
             }
-            Output::Failed { detail, .. } if detail.starts_with(SESSIONS_FULL_PREFIX) => {
+            Output::Failed { reason: Some(FailureReason::SessionsFull), .. } => {
                 self.totals.refused_sessions += 1;
                 self.refused(at, SESSION_RETRY_AFTER_S);
             }
@@ -229,7 +230,7 @@ fn a_marked_prompt_and_a_turn_on_spare_compute_yield_to_the_sessions_that_fit() 
             spec.session = session.into();
             if session == 4 && is_marked {
                 spec.session = 0;
-                spec.options.retain.push(millrace_core::message::Retain::new(20_000, 300));
+                spec.options.retain.push(millrace_types::message::Retain::new(20_000, 300));
             }
             simulator.submit(number, spec).unwrap();
             cached_tokens.push(finish(&mut simulator, 1)[0].stats.usage.cached_tokens);

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use millrace_core::tier::Medium;
+use millrace_scheduler::tier::Medium;
 
 use super::Directory;
 use crate::file_system::{is_full, needed};
@@ -120,32 +120,16 @@ impl Directory {
         Ok(())
     }
 
-    /// Gives the group write access to the directories that earlier releases made under the usual umask.
-    fn repair_modes(&self) {
-        let mut directories = vec![self.root().to_owned()];
-        directories.extend(self.fs.subdirectories(self.root()).unwrap_or_default());
-        for model in self.all_models().unwrap_or_default() {
-            directories.extend(self.fs.subdirectories(&model).unwrap_or_default());
-        }
-        for directory in directories {
-            self.fs.repair_mode(&directory);
-        }
-    }
-
     /// Keeps apart the records of one model that were computed with different `--dtype` or `--weights`, which its fingerprint omits.
     ///
-    /// Releases up to 0.4.0 did not note these flags. So the first weight format that opens a directory adopts the model's records
-    /// there, and is noted as `weights/MODEL/FORMAT`. Every other format has directories of its own, which look like another model's.
-    /// On shared storage, it still reads the [adopted records](super::legacy).
+    /// The first weight format that opens a directory gets the usual directories, and is noted as `weights/MODEL/FORMAT`. Every other
+    /// format has directories of its own, which look like another model's.
     fn choose_model_directories(&self) -> io::Result<()> {
         let Some(own) = &self.formats.weight_format else { return Ok(()) };
         let notes = self.root().join("weights");
-        let note = notes.join(&self.formats.models[0].directory);
+        let note = notes.join(&self.formats.home().directory);
         let staged = notes.join(format!("new-{}", self.writer));
-        let is_shared = self.medium == Medium::Shared;
-        if is_shared {
-            self.note_if_fresh(&note)?;
-        }
+        self.note_if_fresh(&note)?;
         let first = match self.fs.make_directory(&notes).and_then(|()| self.fs.name_once(&note, own, &staged)) {
             Ok(names) => names,
             // A full file system must not cost the records. The next opening writes the note.
@@ -156,9 +140,7 @@ impl Directory {
         if has_own_directories {
             let tier = self.medium.as_str();
             tracing::info!(tier, own, other = first.join(","), "KV that was stored with another --dtype or --weights is not used");
-        }
-        if is_shared && let Some(first) = first.first().filter(|_| has_own_directories) {
-            self.use_legacy_records(&note, first)?;
+            self.use_legacy_records(&note, &first)?;
         }
         self.has_own_directories.store(has_own_directories, Relaxed);
         Ok(())

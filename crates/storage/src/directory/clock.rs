@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, SystemTime};
 
-use millrace_core::tier::Medium;
+use millrace_scheduler::tier::Medium;
 
 use super::Directory;
 

@@ -3,8 +3,8 @@
 use std::io::{self, ErrorKind};
 use std::time::SystemTime;
 
-use millrace_core::tier::Key;
-use millrace_core::tier::run::{self, Location};
+use millrace_scheduler::tier::Key;
+use millrace_scheduler::tier::run::{self, Location};
 
 use super::Directory;
 use crate::buffer::Buffer;

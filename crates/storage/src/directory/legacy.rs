@@ -1,13 +1,14 @@
 //! Legacy records: those that releases up to 0.4.0 left on shared storage, without noting their weight format.
 //!
 //! Any format may have written them, so every format reads them, as in those releases. They share the usual directories with the
-//! records of the first format that was noted, and differ from those only in being older than its note.
+//! records of the first format that was noted, and differ from those only in being older than its note. A disk keeps
+//! only one format, so there the first one adopts them.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use millrace_core::tier::Key;
+use millrace_scheduler::tier::{Key, Medium};
 
 use super::{Directory, names};
 use crate::file_system::unless_full;
@@ -19,19 +20,37 @@ const FRESH: &str = "fresh";
 impl Directory {
     /// Notes that nothing is stored for the model yet, if that is so. Its formats then stay apart whatever the files' times are.
     pub(super) fn note_if_fresh(&self, note: &Path) -> io::Result<()> {
+        if self.medium == Medium::Disk {
+            return Ok(());
+        }
         if self.fs.exists(note) || self.formats.all().any(|kind| self.fs.exists(&self.usual_model(kind))) {
             return Ok(());
         }
         unless_full(self.fs.make_directory(&note.with_extension(FRESH)))
     }
 
-    /// Lets a format that has its own directories read the records from before the note of the `first` format.
-    pub(super) fn use_legacy_records(&self, note: &Path, first: &str) -> io::Result<()> {
-        if !self.fs.exists(&note.with_extension(FRESH)) {
+    /// Lets a format that has its own directories read the records from before the note, which names the `formats` that came first.
+    pub(super) fn use_legacy_records(&self, note: &Path, formats: &[String]) -> io::Result<()> {
+        if self.medium == Medium::Shared
+            && let Some(first) = formats.first()
+            && !self.fs.exists(&note.with_extension(FRESH))
+        {
             let noted = self.fs.metadata(&note.join(first))?.modified;
             self.legacy_before.get_or_init(|| noted);
         }
         Ok(())
+    }
+
+    /// Gives the group write access to the directories that earlier releases made under the usual umask.
+    pub(super) fn repair_modes(&self) {
+        let mut directories = vec![self.root().to_owned()];
+        directories.extend(self.fs.subdirectories(self.root()).unwrap_or_default());
+        for model in self.all_models().unwrap_or_default() {
+            directories.extend(self.fs.subdirectories(&model).unwrap_or_default());
+        }
+        for directory in directories {
+            self.fs.repair_mode(&directory);
+        }
     }
 
     /// The path of this format's own file, unless only a legacy one exists. `path_in` gives the path within a kind's directory.

@@ -1,13 +1,13 @@
-//! The runs of shared storage, and the symbolic links to them (`millrace_core::tier::shared`).
+//! The runs of shared storage, and the symbolic links to them (`millrace_scheduler::tier::shared`).
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use millrace_core::identity::Owner;
-use millrace_core::ids::BlockHash;
-use millrace_core::tier::Key;
-use millrace_core::tier::shared::{Files, Group, window_file};
+use millrace_scheduler::tier::Key;
+use millrace_scheduler::tier::shared::{Files, Group, window_file};
+use millrace_types::identity::Owner;
+use millrace_types::ids::BlockHash;
 
 use super::{Directory, RecordFiles, names};
 use crate::run_file::read_trailer;

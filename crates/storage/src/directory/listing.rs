@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use millrace_core::identity::Owner;
-use millrace_core::message::{FaultKind, StorageFault};
-use millrace_core::tier::run::{self, FoundRun};
-use millrace_core::tier::{Found, Key};
+use millrace_scheduler::tier::run::{self, FoundRun};
+use millrace_scheduler::tier::{Found, Key};
+use millrace_types::identity::Owner;
+use millrace_types::message::{FaultKind, StorageFault};
 use parking_lot::Mutex;
 
 use super::{Directory, names, stamp_us};
@@ -70,7 +70,7 @@ impl Directory {
     pub fn list(&self) -> io::Result<Listed> {
         let mut listed = Listed::default();
         let now = self.fs.now();
-        for kind in self.formats.models.iter().chain(&self.formats.layered) {
+        for kind in self.formats.models().chain(&self.formats.layered) {
             let mut keys = self.keys(kind)?;
             if self.is_layered(kind) {
                 // A process that ends while it replaces a run leaves that in both orders.
@@ -158,9 +158,7 @@ impl Directory {
 
     fn found_run(&self, key: &Key, contents: RunContents, stamp_us: i64) -> FoundRun {
         let bytes = contents.record_bytes + self.formats.head_bytes() as u64;
-        let mut run = FoundRun::new(Found::new(*key, bytes, stamp_us), contents.hashes);
-        run.is_cut = contents.is_cut;
-        run
+        FoundRun { first: Found { key: *key, bytes, stamp_us }, names: contents.hashes, is_cut: contents.is_cut }
     }
 
     /// Deletes a file that cannot be read. If that fails too, the file is skipped.

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use millrace_core::tier::Medium;
+use millrace_scheduler::tier::Medium;
 
 use super::Directory;
 use crate::Access;
@@ -25,7 +25,7 @@ impl Directory {
         let mut path = self.mark_path();
         if self.medium == Medium::Shared && !self.fs.exists(&path) {
             // A sweep evicts from all directories. Repeating old evictions for a new weight format would cost every format its records.
-            path = self.usual_model(&self.formats.models[0]).join(MARK_FILE);
+            path = self.usual_model(self.formats.home()).join(MARK_FILE);
         }
         let mut text = [0; MARK_BYTES_MAX];
         let read = self.fs.open(&path, Access::Read, false).and_then(|file| file.read_at(&mut text, 0));
@@ -84,7 +84,7 @@ impl Directory {
     }
 
     fn write_mark(&self, index: u64) -> io::Result<()> {
-        self.fs.make_directory(&self.model(&self.formats.models[0]))?;
+        self.fs.make_directory(&self.model(self.formats.home()))?;
         let temporary = self.temporary_path("");
         self.fs.open(&temporary, Access::Truncate, false)?.append(format!("{index}\n").as_bytes())?;
         // The mark must not reach other storage, which has not seen the deletions.
@@ -92,8 +92,7 @@ impl Directory {
         self.fs.rename(&temporary, &self.mark_path())
     }
 
-    /// The mark is in the directory of unpacked records, which all releases know.
     fn mark_path(&self) -> PathBuf {
-        self.model(&self.formats.models[0]).join(MARK_FILE)
+        self.model(self.formats.home()).join(MARK_FILE)
     }
 }

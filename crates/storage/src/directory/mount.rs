@@ -6,7 +6,7 @@
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 
-use millrace_core::tier::Medium;
+use millrace_scheduler::tier::Medium;
 
 use super::Directory;
 use crate::file_system::is_gone;

@@ -2,9 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use millrace_core::identity::Owner;
-use millrace_core::ids::BlockHash;
-use millrace_core::tier::Key;
+use millrace_scheduler::tier::Key;
+use millrace_types::identity::Owner;
+use millrace_types::ids::BlockHash;
 
 pub(crate) fn tenant_path(model: &Path, owner: Owner) -> PathBuf {
     model.join(format!("{:016x}", owner.0))

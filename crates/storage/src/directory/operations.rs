@@ -6,8 +6,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::Relaxed;
 
-use millrace_core::tier::Medium;
-use millrace_core::tier::record::ALIGN;
+use millrace_scheduler::tier::Medium;
+use millrace_scheduler::tier::record::ALIGN;
 
 use super::Directory;
 use crate::Access;

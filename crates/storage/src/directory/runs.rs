@@ -4,9 +4,9 @@ use std::io;
 use std::ops::Range;
 use std::path::Path;
 
-use millrace_core::tier::Key;
-use millrace_core::tier::record::{ALIGN, Format};
-use millrace_core::tier::run::{self, Location};
+use millrace_scheduler::tier::Key;
+use millrace_scheduler::tier::record::{ALIGN, Format};
+use millrace_scheduler::tier::run::{self, Location};
 
 use super::{Directory, Temporary};
 use crate::buffer::Buffer;
@@ -81,7 +81,7 @@ impl Directory {
             self.after_truncation(&path, result)?;
         }
         self.truncate_layered(location)?;
-        for kind in &self.formats.models {
+        for kind in self.formats.models() {
             let path = self.file(kind, &location.run);
             let result = self.keep_records(&path, &kind.format, &location.run, location.index as usize);
             self.after_truncation(&path, result.map(drop))?;

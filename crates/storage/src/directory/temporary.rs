@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use millrace_core::tier::record::ALIGN;
-use millrace_core::tier::{Key, Medium};
+use millrace_scheduler::tier::record::ALIGN;
+use millrace_scheduler::tier::{Key, Medium};
 
 use super::{Directory, names};
 use crate::buffer::Buffer;

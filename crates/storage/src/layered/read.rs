@@ -4,8 +4,8 @@ use std::io::{self, ErrorKind, IoSliceMut};
 use std::path::Path;
 use std::sync::Arc;
 
-use millrace_core::tier::record::ALIGN;
-use millrace_core::tier::run::{BatchRead, Slice};
+use millrace_scheduler::tier::record::ALIGN;
+use millrace_scheduler::tier::run::{BatchRead, Slice};
 
 use super::{Shape, read_range, stored_pages};
 use crate::buffer::Buffer;

@@ -5,8 +5,8 @@
 
 use std::io;
 
-use millrace_core::identity::cell_digest;
-use millrace_core::tier::run::RunWrite;
+use millrace_scheduler::tier::run::RunWrite;
+use millrace_types::identity::cell_digest;
 
 use super::{Shape, stored_pages};
 use crate::buffer::Buffer;

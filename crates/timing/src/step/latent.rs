@@ -4,7 +4,7 @@
 //! latents, and takes the time of its `top_k` entries even in a shorter context.
 
 use millrace_checkpoint::spec::{Layer, Linear, Mixer, Mla, SparseAttention, SparseHeads, SparseKeys};
-use millrace_types::layout::KvCacheDtype;
+use millrace_types::layout::KvDtype;
 
 use super::{Shape, Work, compute_us, memory_us, roofline_us};
 use crate::Device;
@@ -42,7 +42,7 @@ fn parameters(linear: &Linear) -> f64 {
 
 impl Latents {
     /// Adds a layer on one of `ranks`. False if the layer has another kind of attention.
-    pub fn add_layer(&mut self, layer: &Layer, ranks: f64, dtype: KvCacheDtype) -> bool {
+    pub fn add_layer(&mut self, layer: &Layer, ranks: f64, dtype: KvDtype) -> bool {
         match &layer.mixer {
             Mixer::Mla(mla) if layer.window.is_none() => {
                 self.add_mla(mla, ranks);

@@ -22,7 +22,6 @@ pub trait AdapterLoader: Send + Sync {
 
 /// What an engine that computes with adapters offers.
 #[derive(Clone)]
-#[non_exhaustive]
 pub struct AdapterCache {
     /// Most adapters in memory, and so in one step.
     pub capacity: usize,
@@ -44,7 +43,6 @@ impl AdapterCache {
 
 /// Brings one adapter into memory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct AdapterJob {
     /// Dropped first, also if the load fails. No step uses it.
     pub evict: Option<AdapterDigest>,

@@ -27,7 +27,6 @@ pub trait RankGroup: Send + Sync {
 
 /// What the other ranks do and want.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct GroupState {
     /// Another rank waits for this one to join a round.
     pub is_awaited: bool,
@@ -41,7 +40,6 @@ pub struct GroupState {
 
 /// What a rank computes in a round.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct RoundLoad {
     /// Rows that decode one token.
     pub sequences: u64,
@@ -60,7 +58,7 @@ impl RoundLoad {
         match end - start {
             1 => Self { sequences: self.sequences + 1, context_tokens: self.context_tokens + start, ..self },
             tokens => {
-                Self { prompt_tokens: self.prompt_tokens + tokens, pairs: self.pairs + crate::internal::pairs(start, end), ..self }
+                Self { prompt_tokens: self.prompt_tokens + tokens, pairs: self.pairs + crate::message::pairs(start, end), ..self }
             }
         }
     }

@@ -14,7 +14,6 @@ use crate::message::{FailKind, ImagePositions, PromptImage};
 pub type ImageEncoder = Arc<dyn Fn(&mut ImageJob) + Send + Sync>;
 
 /// Decoding, preprocessing and encoding one image. The scheduler hands it out, and gets it back with its result.
-#[non_exhaustive]
 pub struct ImageJob {
     /// Which image.
     pub image: PromptImage,
@@ -26,7 +25,6 @@ pub struct ImageJob {
     pub result: Option<Result<ImageEmbeddings, (FailKind, String)>>,
     /// The memory that the process has free after the job, or `u64::MAX` if the encoder does not tell. It bounds the cache of embeddings.
     pub free_bytes: u64,
-    #[doc(hidden)]
     pub owner: Owner,
 }
 
@@ -48,7 +46,6 @@ impl fmt::Debug for ImageJob {
 ///
 /// Level 0 replaces a token's embedding, and level `l` is added to the output of layer `l - 1` (Qwen3-VL's DeepStack).
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ImageEmbeddings {
     /// At least 1.
     pub levels: u16,
@@ -82,7 +79,6 @@ impl fmt::Debug for ImageEmbeddings {
 
 /// How images change one row.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct RowImages {
     /// How the model places image tokens. With [`ImagePositions::Bidirectional`] a row never ends inside a span.
     pub positions: ImagePositions,
@@ -94,7 +90,6 @@ pub struct RowImages {
 
 /// The tokens of one tile.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct RowSpan {
     /// The position of its first token, which may be before the row.
     pub start: u32,

@@ -16,7 +16,6 @@ pub type Masker = Arc<dyn Fn(&mut MaskJob) + Send + Sync>;
 
 /// The tokens that a grammar allows at one position.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum TokenMask {
     /// The grammar has ended, and the sequence ignores end tokens.
     Any,
@@ -29,7 +28,6 @@ pub type LateMasks = Vec<(AttemptId, TokenMask)>;
 
 /// One sequence's grammar work before one step. The scheduler hands it out, and gets it back with its results.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct MaskJob {
     /// Whose it is.
     pub attempt: AttemptId,
@@ -56,7 +54,6 @@ impl MaskJob {
     ///
     /// # Errors
     /// The message for the client.
-    #[doc(hidden)]
     pub fn check_budget(spent_us: u64, output_tokens: u64) -> Result<(), String> {
         const BUDGET_MS: u64 = 2_000;
         const PER_TOKEN_MS: u64 = 50;

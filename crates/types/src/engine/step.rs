@@ -1,4 +1,4 @@
-//! The input and the output of [`Engine::execute`](super::Engine::execute). Both can gain fields.
+//! The input and the output of [`Engine::execute`](super::Engine::execute).
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -16,7 +16,6 @@ pub type OnLayer<'a> = dyn FnMut(u16) -> ControlFlow<()> + 'a;
 
 /// One step over many sequences.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct StepInput {
     /// A sequence's draft tokens follow its row as one-token rows that sample.
     pub rows: Vec<StepRow>,
@@ -57,7 +56,6 @@ impl StepInput {
 
 /// Computes `tokens` at positions `start..`, reading the KV of all earlier positions through `table` and writing its own.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct StepRow {
     /// Whose row it is.
     pub attempt: AttemptId,
@@ -116,7 +114,6 @@ impl StepRow {
 
 /// All results of one step.
 #[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct StepOutput {
     /// One for each of [`StepInput::rows`], in the same order.
     pub rows: Vec<RowOutput>,
@@ -140,7 +137,6 @@ impl StepOutput {
 
 /// The results of one row.
 #[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct RowOutput {
     /// Whose row it is.
     pub attempt: AttemptId,
@@ -166,7 +162,6 @@ impl RowOutput {
 
 /// A sampled token with its scores.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct SampledToken {
     /// The token, which takes position [`StepRow::end`].
     pub id: TokenId,

@@ -53,13 +53,11 @@ impl Windows {
     }
 
     /// The blocks whose windows a hit needs.
-    #[doc(hidden)]
     pub const fn hit_blocks(&self) -> usize {
         (self.tokens - 1).div_ceil(self.block_tokens)
     }
 
     /// Whether a block's window is kept for prompts that leave its chain at an unforeseen point.
-    #[doc(hidden)]
     pub fn is_on_grid(&self, block: usize) -> bool {
         let (needed, window) = (self.hit_blocks(), self.window_pages());
         let stride = (GRID_PARTS * needed * window).checked_div(self.full_pages()).unwrap_or(GRID_PARTS * needed);
@@ -146,7 +144,6 @@ impl Windows {
         Skip::new(self.windowed.clone(), from as u32)
     }
 
-    #[doc(hidden)]
     pub const fn block_tokens(&self) -> usize {
         self.block_tokens
     }

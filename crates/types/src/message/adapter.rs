@@ -17,7 +17,6 @@ pub struct AdapterDigest(pub [u8; 32]);
 
 /// An adapter, and where a node that lacks it finds it.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Adapter {
     /// What clients put in `model`.
     pub name: String,
@@ -28,7 +27,6 @@ pub struct Adapter {
 }
 
 /// What became of an order to copy an adapter's files. The reasons are for operators, and may contain paths.
-#[doc(hidden)]
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum AdapterCopy {
     /// The node no longer needs the adapter's directory.
@@ -40,9 +38,7 @@ pub enum AdapterCopy {
 }
 
 /// The adapters that were added to a node's model at run time.
-#[doc(hidden)]
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct AdapterList {
     /// The log index that the coordinator has applied. 0 says that it has yet to catch up, and that its list will follow.
     pub index: u64,
@@ -53,14 +49,12 @@ pub struct AdapterList {
 
 impl Hello {
     /// The greeting of a link that is only for adapters' copies.
-    #[doc(hidden)]
     #[must_use]
     pub fn for_adapters(&self) -> Self {
         Self { node: SEEKS_ADAPTERS, epoch: Epoch(0), model: None, ..self.clone() }
     }
 
     /// Whether it is such a greeting.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_for_adapters(&self) -> bool {
         (self.node, self.epoch) == (SEEKS_ADAPTERS, Epoch(0))
@@ -69,7 +63,6 @@ impl Hello {
 
 /// What `vllm:lora_requests_info` reports of a node.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct AdapterLoad {
     /// Adapters that it can hold.
     pub capacity: u32,

@@ -1,30 +1,20 @@
-//! The one in-memory form of a request, a KV transfer, a fetch and a token, whatever the peer's protocol version.
+//! The frames with options: a request, a KV transfer, a fetch and a token.
 //!
 //! These types can grow. A field reaches the wire through its row in [`super::tagged`].
 
 use alloc::vec::Vec;
 
-use super::tagged::Table;
 use super::{Fetch, Options, Role, Scores, Source, Suspicion, Ticket, TokenOut};
 use crate::speculate::DraftOutcome;
-use crate::version::Version;
-
-/// How far one level of priority moves a request in the queue of a node of protocol 2 or 3.
-pub const PRIORITY_STEP_US: u64 = 60_000_000;
-/// Levels that such a node is told at most, either way. It overtakes for that many minutes, which must stay well below the time that
-/// a request may wait for its first token.
-const SHIFT_LEVELS_MAX: i32 = 2;
 
 /// One attempt at a request, as it travels from the gateway to the prefill node and on to the decode node.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct Assignment {
     /// The prompt, its sampling parameters, and the nodes that serve it.
     pub ticket: Ticket,
     /// Logits processors and cache hints.
     pub options: Options,
-    /// Lower runs first among the tenant's own requests. From a peer of protocol 2 or 3 it is 0, and `ticket.budget_us` is already
-    /// shifted.
+    /// Lower runs first among the tenant's own requests.
     pub priority: i32,
     /// The part of `priority` that counts against other tenants (`Cluster::granted_priority`).
     pub granted_priority: i32,
@@ -47,13 +37,10 @@ pub struct Assignment {
     /// The session that the request is a turn of, if every gateway is to know of it.
     pub session: Option<super::SessionTurn>,
     /// The rank of that session.
-    #[doc(hidden)]
     pub session_rank: super::SessionRank,
     /// The leading blocks that the router expects to be cached or loaded.
-    #[doc(hidden)]
     pub expected_blocks: Option<u32>,
-    /// No client waits for it: it only fills the cache, on spare compute and spare blocks. Sent only to a node that has reported
-    /// [`NodeDetails::takes_background`](super::NodeDetails::takes_background).
+    /// No client waits for it: it only fills the cache, on spare compute and spare blocks.
     pub is_background: bool,
     pub(super) unsupported: Option<u16>,
 }
@@ -89,25 +76,10 @@ impl Assignment {
         let role = if self.decodes_on_prefill_node { Role::Prefill } else { Role::Decode };
         self.ticket.decode.clone().map(|peer| Source::new(peer, role))
     }
-
-    /// The `budget_us` for peers of protocol 2 and 3. They order all tenants' requests by it, so only a granted priority shortens it.
-    #[must_use]
-    pub fn shifted_budget_us(&self) -> u64 {
-        let levels = if self.priority > 0 { self.priority } else { self.granted_priority };
-        let levels = levels.clamp(-SHIFT_LEVELS_MAX, SHIFT_LEVELS_MAX);
-        self.ticket.budget_us.saturating_add_signed(i64::from(levels) * PRIORITY_STEP_US as i64)
-    }
-
-    /// The oldest protocol version that carries its required options.
-    #[must_use]
-    pub fn min_version(&self) -> Version {
-        self.required_version()
-    }
 }
 
 /// A prefill node asks a decode node to take over a sequence.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct OpenTransfer {
     /// As the prefill node got it, with the time that is left now. Its ticket's `decode` names the receiver.
     pub assignment: Assignment,
@@ -128,17 +100,16 @@ impl OpenTransfer {
 
 /// A node asks another for cached blocks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct FetchRequest {
     /// Which blocks.
     pub fetch: Fetch,
     /// The first block for which sliding-window layers are wanted.
     pub window_from: u32,
-    /// Send layer after layer, not block after block. A hint: protocol 3 cannot combine it with a window.
+    /// Send layer after layer, not block after block.  A hint.
     pub by_layer: bool,
     /// The asker's draft head. A holder that has the same answers [`Frame::SameHead`](super::Frame::SameHead), and sends its pages too.
     pub head: Option<crate::layout::HeadPages>,
-    /// The asker knows [`Frame::ShortFetch`](super::Frame::ShortFetch) and [`Frame::Unwritten`](super::Frame::Unwritten).
+    /// A sequence waits for the blocks, so the asker wants [`Frame::ShortFetch`](super::Frame::ShortFetch) and [`Frame::Unwritten`](super::Frame::Unwritten).
     pub wants_reports: bool,
     pub(super) unsupported: Option<u16>,
 }
@@ -153,7 +124,6 @@ impl FetchRequest {
 
 /// A generated token on its way to the gateway, with the log probabilities that its request asked for.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct ScoredToken {
     /// The token and its place in the answer.
     pub token: TokenOut,
@@ -166,10 +136,8 @@ pub struct ScoredToken {
     /// With the same token: the leading tokens that the node keeps as the request's `retain` asks, if that is less than it asks.
     pub retained_tokens: Option<u32>,
     /// With the same token: how long the node waited for loads before it.
-    #[doc(hidden)]
     pub load_waits: super::LoadWaits,
     /// The attempt's share of the node's measured step time since its last token there.
-    #[doc(hidden)]
     pub engine_us: u32,
     pub(super) unsupported: Option<u16>,
 }

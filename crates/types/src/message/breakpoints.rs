@@ -23,7 +23,6 @@ numbered! {
 
 /// A prefix of a prompt whose state a node keeps.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Breakpoint {
     /// The length of the prefix.
     pub tokens: u32,

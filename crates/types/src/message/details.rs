@@ -7,7 +7,6 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 /// Each field is an optional entry on the wire.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct NodeDetails {
     /// `None` for a node of one rank.
     pub ranks: Option<Ranks>,
@@ -21,12 +20,10 @@ pub struct NodeDetails {
     pub cached_adapters: Vec<super::AdapterDigest>,
     /// The adapters that its requests use.
     pub adapter_load: super::AdapterLoad,
-    /// `None` for a release that does not report them.
+    /// `None` only in the default, which stands for a node that has not described itself yet.
     pub capabilities: Option<Capabilities>,
     /// The adapters whose last load failed, oldest first.
     pub adapter_failures: Vec<AdapterFailure>,
-    /// It knows the frames of a [live migration](super::Migration).
-    pub live_migration: bool,
     /// `None` unless it is a rank of a data-parallel group.
     pub data_parallel: Option<DataParallel>,
     /// Its `--zone`; empty for none.
@@ -41,69 +38,38 @@ pub struct NodeDetails {
     pub kv_offload: Option<crate::device::KvOffload>,
     /// What makes it slower than its hardware allows, each with its cure, for `millctl doctor`.
     pub warnings: Vec<(String, String)>,
-    /// The node answers [`Frame::ReportCacheUse`](super::Frame::ReportCacheUse).
-    pub reports_cache_use: bool,
-    /// The node takes [`Frame::QueueReport`](super::Frame::QueueReport).
-    #[doc(hidden)]
-    pub takes_queue_reports: bool,
-    /// The node knows [`Assignment::is_background`](super::Assignment::is_background).
-    pub takes_background: bool,
     /// Its model has sliding windows or recurrent layers, so that it uses [`Options::breakpoints`](super::Options::breakpoints).
     pub keeps_states: bool,
-    /// The node knows the frames of a probe.
-    #[doc(hidden)]
-    pub answers_probes: bool,
     /// The steps of its last minute of work, by which gateways compare it with other nodes.
-    #[doc(hidden)]
     pub recent_steps: Vec<super::RecentStep>,
     /// The pixels of the largest image that it encodes; 0 for the model's own limit.
-    #[doc(hidden)]
     pub image_pixels_max: u64,
     /// If its KV pool cuts the context: the flags that would lengthen it, each entry by itself.
-    #[doc(hidden)]
     pub context_flags: Vec<String>,
-    /// See [`crate::engine::Engine::tokenizer_content`].
-    #[doc(hidden)]
+    /// See [`crate::engine::EngineInfo::tokenizer_content`].
     pub tokenizer_content: Option<[u8; 32]>,
     /// The node answers [`Frame::CopyAdapter`](super::Frame::CopyAdapter).
-    #[doc(hidden)]
     pub copies_adapters: bool,
-    /// The node takes [`Frame::Standby`](super::Frame::Standby).
-    #[doc(hidden)]
-    pub takes_standby: bool,
-    /// See [`crate::engine::Engine::sampling_defaults`].
-    #[doc(hidden)]
+    /// See [`crate::engine::EngineInfo::sampling_defaults`].
     pub sampling_defaults: String,
     /// The nodes to which its newest link sends KV through shared memory, and not over QUIC.
-    #[doc(hidden)]
     pub shared_memory_peers: Vec<String>,
-    /// See [`crate::engine::Engine::template_digest`].
-    #[doc(hidden)]
+    /// See [`crate::engine::EngineInfo::template_digest`].
     pub template_digest: Option<[u8; 32]>,
-    /// The node takes [`Frame::AdapterList`](super::Frame::AdapterList), and gives its copies to other nodes.
-    #[doc(hidden)]
-    pub shares_adapters: bool,
     /// The listed adapters of which it has no copy.
-    #[doc(hidden)]
     pub missing_adapters: Vec<super::AdapterDigest>,
     /// The tenants that have the most KV in its storage tiers.
-    #[doc(hidden)]
     pub stored_kv: Vec<StoredKv>,
     /// Its process has stood still lately, so a link that it lost says nothing about the network.
-    #[doc(hidden)]
     pub has_stalled: bool,
     /// The compute threads, CPUs and NUMA nodes of its ranks, in words.
-    #[doc(hidden)]
     pub cpu_placement: String,
     /// Its `--rollout`; empty for none.
-    #[doc(hidden)]
     pub rollout: String,
 }
 
 /// One tenant's KV in the storage tiers of one node.
-#[doc(hidden)]
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct StoredKv {
     pub owner: crate::identity::Owner,
     pub disk_bytes: u64,
@@ -113,7 +79,6 @@ pub struct StoredKv {
 
 /// A node's place in a data-parallel group, whose ranks share the routed experts and step together.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct DataParallel {
     /// The same on all ranks of the group, and new at each start.
     pub group: u64,
@@ -131,7 +96,6 @@ pub struct DataParallel {
 
 /// Which requests a node can serve. Nodes of one fingerprint may differ in this.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Capabilities {
     /// It has the model's vision encoder.
     pub images: bool,
@@ -145,7 +109,6 @@ pub struct Capabilities {
 
 /// An adapter that a node could not load.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct AdapterFailure {
     /// Which.
     pub adapter: super::Adapter,
@@ -167,7 +130,6 @@ impl AdapterFailure {
 
 /// A node's GPU, and what its check at startup found.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct GpuDetails {
     /// The driver's name for the first rank's device.
     pub name: String,
@@ -179,7 +141,6 @@ pub struct GpuDetails {
 
 /// How a node's model is split.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Ranks {
     /// Ranks of each stage.
     pub tensor: u16,

@@ -6,28 +6,24 @@ use super::{CacheLoad, Source};
 
 /// A node that can take prefixes of a draining one.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct Successor {
     pub source: Source,
-    /// `None` if the node does not report its cache.
+    /// `None` until the node has reported its cache.
     pub cache: Option<CacheLoad>,
     /// Whether its role differs from that of the draining node.
     pub has_other_role: bool,
-    /// Whether it knows [`Frame::HistoryOffer`](super::Frame::HistoryOffer).
-    pub takes_histories: bool,
 }
 
 impl Successor {
     /// A successor of which only the address is known.
     #[must_use]
     pub const fn new(source: Source) -> Self {
-        Self { source, cache: None, has_other_role: false, takes_histories: false }
+        Self { source, cache: None, has_other_role: false }
     }
 }
 
 /// How far a node has passed its prefixes on. A prefix is a session's history, or a pinned, retained or hot prompt.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct DrainProgress {
     pub moved_prefixes: u64,
     pub moved_tokens: u64,

@@ -11,13 +11,8 @@ pub const IMAGE_BYTES_MAX: usize = 32 << 20;
 /// Bytes of a file in one frame. Tokens and assignments share the link, and wait behind it.
 pub const IMAGE_PIECE_BYTES_MAX: usize = 256 << 10;
 
-/// Begins the detail of a [`TooLarge`](super::FailKind::TooLarge) whose cause is the node's memory and not its KV pool. Released peers
-/// know no other kind that sends a request to a larger node.
-pub const IMAGE_MEMORY_PREFIX: &str = "the node cannot encode an image";
-
 /// All images of a prompt. The default has none.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct PromptImages {
     /// In the order of their tokens.
     pub images: Vec<PromptImage>,
@@ -27,7 +22,6 @@ pub struct PromptImages {
 
 /// How a model places the tokens of an image.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum ImagePositions {
     /// As text.
     #[default]
@@ -41,7 +35,6 @@ pub enum ImagePositions {
 
 /// One image of a prompt.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct PromptImage {
     /// Covers the file and its preprocessing. It enters the block hashes.
     pub digest: [u8; 32],
@@ -57,7 +50,6 @@ pub struct PromptImage {
 
 /// How an image becomes the tiles that the vision encoder takes.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ImageGeometry {
     /// Width and height after each resize, in order.
     pub resizes: Vec<[u32; 2]>,
@@ -111,7 +103,6 @@ impl PromptImages {
 
 /// A node asks the gateway of an attempt for the next piece of an image file.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ImageRequest {
     /// The attempt that needs it.
     pub attempt: AttemptId,

@@ -51,7 +51,6 @@ numbered! {
 
 /// Blocks that a source was expected to deliver, and that had to be computed.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ShortLoad {
     end: u8,
     source: u8,
@@ -106,7 +105,6 @@ numbered! {
 
 /// Blocks that have left a node's cache for one reason.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct LostBlocks {
     reason: u8,
     /// Whether their last copy was on the disk. Otherwise it was in the pool.
@@ -136,7 +134,6 @@ impl LostBlocks {
 
 /// What a node has lost since its last report.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct LossReport {
     /// Oldest first.
     pub groups: Vec<LostBlocks>,
@@ -164,7 +161,6 @@ numbered! {
 
 /// A file or a drive of a storage tier that has lost KV records.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct StorageFault {
     kind: u8,
     /// Whether it is on shared storage. Otherwise it is on the node's disk.

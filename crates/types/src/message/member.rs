@@ -54,12 +54,12 @@ pub struct Hello {
     /// See `node`.
     pub epoch: Epoch,
     /// What the process serves; `None` for an operator's tool and a coordinator. Towards a coordinator, which gets the whole identity
-    /// in [`Join`], a node puts [`crate::engine::Engine::config_digest`] in `weights`.
+    /// in [`Join`], a node puts [`crate::engine::EngineInfo::config_digest`] in `weights`.
     pub model: Option<ModelIdentity>,
 }
 
 impl Hello {
-    /// The Raft id that a coordinator sends as its `epoch`. It sends 0 while it has no log, as releases before protocol 3 always do.
+    /// The Raft id that a coordinator sends as its `epoch`. It sends 0 while it has no log.
     #[must_use]
     pub fn replica(&self) -> Option<ReplicaId> {
         (self.epoch.0 != 0).then_some(ReplicaId(self.epoch.0))
@@ -95,10 +95,9 @@ impl ModelIdentity {
     /// The root of every block's name under this model.
     #[must_use]
     pub fn fingerprint(&self) -> Fingerprint {
-        let l = &self.layout;
         let mut hasher = blake3::Hasher::new();
         hasher.update(b"millrace model v2").update(&self.weights).update(&self.tokenizer);
-        for field in [l.layers, l.parts as u16, l.kv_heads, l.head_dim, l.block_tokens, l.dtype as u16] {
+        for field in self.layout.hashed_fields() {
             hasher.update(&field.to_le_bytes());
         }
         Fingerprint(*hasher.finalize().as_bytes())

@@ -9,7 +9,6 @@ use crate::ids::{AttemptId, BlockHash};
 
 /// A step of a live migration, between the gateway and the node that the sequence leaves.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Migration {
     /// From the gateway: the node is draining, so the sequence should leave.
     Drain,
@@ -39,7 +38,6 @@ impl Migration {
 
 /// Asks a node to fetch and keep the full blocks of a sequence that still decodes at the sender.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Precopy {
     /// The sequence.
     pub attempt: AttemptId,

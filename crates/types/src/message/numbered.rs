@@ -5,7 +5,6 @@ macro_rules! numbered {
     ($(#[doc = $doc:literal])+ $name:ident { $($(#[doc = $what:literal])+ $variant:ident = $number:literal, $text:literal;)+ }) => {
         $(#[doc = $doc])+
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-        #[non_exhaustive]
         pub enum $name {
             /// A variant of a later release.
             Other = 0,

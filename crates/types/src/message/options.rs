@@ -4,36 +4,29 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::tagged::Table;
 use crate::ids::TokenId;
-use crate::version::Version;
 
 /// Most alternatives that are reported for one position.
 pub const TOP_LOGPROBS_MAX: u8 = 20;
 
 /// What accompanies a ticket to the prefill node and on to the decode node. The default changes nothing.
-#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Options {
     /// What the engine does to the logits.
     pub logits: LogitsOptions,
-    /// Prefixes to keep cached. A hint: nodes of protocol 2 serve the request without it.
+    /// Prefixes to keep cached. A hint.
     pub retain: Vec<Retain>,
     /// Hash of the client's cache key, or 0. A hint, too.
     pub cache_key: u64,
     /// Where the prefill node finds cached blocks. A hint, too.
     pub reads: super::Reads,
-    /// The images among the prompt's tokens. Since protocol 4.
-    #[rkyv(with = rkyv::with::Skip)]
+    /// The images among the prompt's tokens.
     pub images: super::PromptImages,
-    /// The LoRA adapter. The ticket's `cache_salt` must be its [salt](super::Adapter::salt). Since protocol 4.
-    #[rkyv(with = rkyv::with::Skip)]
+    /// The LoRA adapter. The ticket's `cache_salt` must be its [salt](super::Adapter::salt).
     pub adapter: Option<super::Adapter>,
-    /// Asks for the prompt's embedding, which comes with one token that means nothing. Since protocol 4.
-    #[rkyv(with = rkyv::with::Skip)]
+    /// Asks for the prompt's embedding, which comes with one token that means nothing.
     pub pooling: Option<super::Pooling>,
-    /// Where later prompts are likely to resume, in ascending order. A hint, since protocol 4.
-    #[rkyv(with = rkyv::with::Skip)]
+    /// Where later prompts are likely to resume, in ascending order. A hint.
     pub breakpoints: Vec<super::Breakpoint>,
 }
 
@@ -43,17 +36,10 @@ impl Options {
     pub const fn needs_engine(&self) -> bool {
         self.adapter.is_some() || self.pooling.is_some()
     }
-
-    /// The oldest protocol version that carries every option that changes the answer.
-    #[must_use]
-    pub fn min_version(&self) -> Version {
-        self.required_version()
-    }
 }
 
 /// Logits processors, with vLLM's meaning. Their state is a function of the tokens so far, so any node can continue a sequence.
-#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct LogitsOptions {
     /// Drops tokens that are less likely than this fraction of the likeliest, after temperature.
     pub min_p: f32,
@@ -77,17 +63,14 @@ pub struct LogitsOptions {
     pub logprobs: Option<u8>,
     /// The same for the prompt's tokens, which then bypass the prefix cache.
     pub prompt_logprobs: Option<u8>,
-    /// Closes the reasoning when it has this many tokens. Since protocol 4: protocol 3's archive has no place for it.
-    #[rkyv(with = rkyv::with::Skip)]
+    /// Closes the reasoning when it has this many tokens.
     pub thinking: Option<ThinkingBudget>,
-    /// `logprobs` are those of the distribution that is sampled: after penalties, temperature and filters. Since protocol 6.
-    #[rkyv(with = rkyv::with::Skip)]
+    /// `logprobs` are those of the distribution that is sampled: after penalties, temperature and filters.
     pub processed_logprobs: bool,
 }
 
 /// How long an answer may reason, and how its model marks reasoning.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ThinkingBudget {
     /// Most tokens between the markers.
     pub tokens: u32,
@@ -132,7 +115,6 @@ impl LogitsOptions {
 
 /// Keep the KV of a prompt's first `tokens` for `seconds` after its last use.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Retain {
     /// Length of the prefix.
     pub tokens: u32,
@@ -150,7 +132,6 @@ impl Retain {
 
 /// One position under the model's own distribution, before any processor or temperature.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Logprobs {
     /// Of the token at this position.
     pub logprob: f32,
@@ -169,15 +150,13 @@ impl Logprobs {
 }
 
 /// The log probabilities that travel with one token.
-#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Scores {
     /// Of the token itself.
     pub token: Option<Logprobs>,
     /// With the first token: of each prompt token after the first.
     pub prompt: Vec<Logprobs>,
-    /// The answer to [`Options::pooling`], not normalised. Since protocol 4.
-    #[rkyv(with = rkyv::with::Skip)]
+    /// The answer to [`Options::pooling`], not normalised.
     pub embedding: Vec<f32>,
 }
 

@@ -6,7 +6,6 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 /// A pooling mode.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Pooling {
     /// The last token. Only this mode can use the prefix cache.
     Last,

@@ -7,14 +7,13 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::{Hello, Role};
 use crate::ids::{Epoch, NodeId};
 
-/// No node has this number before it has an epoch, and earlier releases ignore it then.
+/// No node has this number before it has an epoch.
 const PROBES: NodeId = NodeId(u32::MAX - 1);
 /// A node ends a probe within this time.
 pub const PROBE_MS_MAX: u64 = 8_000;
 /// The most entries of [`NodeDetails::recent_steps`](super::NodeDetails::recent_steps) that are sent or read.
 pub const RECENT_STEPS_MAX: usize = 24;
 
-#[doc(hidden)]
 impl Hello {
     /// The greeting of a link that is only for a probe.
     #[must_use]

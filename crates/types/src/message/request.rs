@@ -136,6 +136,12 @@ pub enum FailKind {
     Stopping,
     /// The sequence is over what its pool or its context could ever hold for it, with what pins keep. Waiting does not help.
     TooLarge,
+    /// The node lacks the memory to encode an image. A larger node may have it.
+    ImageMemory,
+    /// The node could not fetch the history from its holder, and [may return](super::Reads::may_return) the attempt. The node is sound.
+    FetchFailed,
+    /// The engine has died in a step with this attempt, and the process ends.
+    EngineDied,
 }
 
 /// An attempt that ended without its last token.
@@ -149,13 +155,6 @@ pub struct AttemptFailed {
     pub detail: String,
 }
 
-/// Prefill asks decode to take a sequence.
-#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
-pub struct Open {
-    /// The ticket, as prefill got it; its `decode` names the receiver.
-    pub ticket: Ticket,
-}
-
 /// Decode has reserved every slot.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Granted {
@@ -165,7 +164,7 @@ pub struct Granted {
     pub have_blocks: u32,
     /// Names this reservation; every stream carries it.
     pub generation: Generation,
-    /// Bytes that may be sent before further [`Message::Credit`].
+    /// Bytes that may be sent before further [`Frame::Credit`](super::Frame::Credit).
     pub credit_bytes: u64,
 }
 

@@ -12,7 +12,6 @@ const SEQUENCE_TOKENS: u64 = 256;
 
 /// From a node to every coordinator, twice a second and when its role changes. A node that sends none has a fixed role.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct RoleReport {
     /// Decode if it has decoded lately, prefill if it has only computed prompts, else that of its certificate.
     pub role: Role,
@@ -62,7 +61,6 @@ impl RoleReport {
 
 /// The time of a step without prompts: a floor, mostly for reading the weights, and a part for each sequence that grows with its context.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct StepModel {
     /// What any step takes.
     pub floor_us: u64,
@@ -95,26 +93,5 @@ impl StepModel {
     #[must_use]
     pub const fn step_us(&self, sequences: u64) -> u64 {
         self.floor_us.saturating_add(self.added_us(self.sequence_units.saturating_mul(sequences)))
-    }
-}
-
-/// From a leader of release 0.2: take this role. Later nodes act only on [`Self::REPORT_WORK`].
-#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct RoleChange {
-    /// Prefill or decode.
-    pub role: Role,
-    /// [`RoleReport::changes`] of the report that the leader acted on. An order from an older report has no effect.
-    pub after_changes: u64,
-}
-
-impl RoleChange {
-    /// Asks a node for [`Frame::Work`](super::Frame::Work). Nodes of release 0.2 ignore it, since they cannot take that role.
-    pub const REPORT_WORK: Self = Self { role: Role::Coordinator, after_changes: 0 };
-
-    /// An order that follows from `report`.
-    #[must_use]
-    pub const fn new(role: Role, report: &RoleReport) -> Self {
-        Self { role, after_changes: report.changes }
     }
 }

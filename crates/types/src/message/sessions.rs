@@ -12,7 +12,6 @@ use crate::ids::{BlockHash, RequestId};
 
 /// A session as of one of its turns.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct SessionTurn {
     /// The session's number in the cluster.
     pub session: u64,
@@ -28,8 +27,6 @@ pub struct SessionTurn {
     pub shared_blocks: u32,
     /// The prompt's blocks after those.
     pub own_blocks: u32,
-    /// The blocks that a gateway of release 0.5 expects a young session to add. Later releases send 0.
-    pub growth_blocks: u32,
     /// How long the session stays in the working set after this turn.
     pub keep_s: u32,
     /// Whether a further turn is expected. Otherwise the request is taken for a one-shot request, which is not in the working set.
@@ -38,7 +35,6 @@ pub struct SessionTurn {
 
 /// A turn that a node runs or has run.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct SessionReport {
     /// The session's tenant.
     pub owner: Owner,
@@ -58,19 +54,17 @@ impl SessionReport {
 
 /// A history's place among those of its tenant. When the caches cannot hold all, they hold the lowest.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-#[doc(hidden)]
 pub struct SessionRank {
     /// The priority of its last request.
     pub priority: i32,
     /// The history has no room in the caches: its turn waits, or runs on spare compute.
     pub is_outside: bool,
-    /// When its session began, by a Lamport clock that the gateways share; 0 from release 0.5.
+    /// When its session began, by a Lamport clock that the gateways share.
     pub began: u64,
 }
 
 /// A turn that no node has been given.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-#[doc(hidden)]
 pub struct QueuedTurn {
     /// The turn. It is idle if it was refused or cancelled.
     pub report: SessionReport,
@@ -83,7 +77,6 @@ pub struct QueuedTurn {
 
 /// How full a node's cache is. The cache is the larger of its pool and its disk.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct CacheLoad {
     /// The blocks that the cache holds, without pinned ones.
     pub capacity_blocks: u64,
@@ -99,7 +92,6 @@ pub struct CacheLoad {
 
 /// From a node to each gateway that has asked for it. Each field is an optional entry on the wire.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct CacheUse {
     /// The node's cache.
     pub load: CacheLoad,
@@ -112,25 +104,14 @@ pub struct CacheUse {
     /// The blocks that have left the node's cache since the last frame.
     pub losses: super::LossReport,
     /// The rank of each of `sessions`.
-    #[doc(hidden)]
     pub session_ranks: Vec<SessionRank>,
     /// The request of each of `sessions`, unless a drain has passed its history on.
-    #[doc(hidden)]
     pub session_requests: Vec<Option<RequestId>>,
-    /// The node takes [`Frame::QueuedTurns`](super::Frame::QueuedTurns).
-    #[doc(hidden)]
-    pub relays_turns: bool,
-    /// The turns of those frames since the last report.
-    #[doc(hidden)]
+    /// The turns of [`Frame::QueuedTurns`](super::Frame::QueuedTurns) since the last report.
     pub queued_turns: Vec<QueuedTurn>,
-    /// The node takes [`Frame::HistoryOffer`](super::Frame::HistoryOffer), and reports its drains.
-    #[doc(hidden)]
-    pub takes_histories: bool,
     /// Set during a drain. The gateway answers with [`Frame::Successors`](super::Frame::Successors).
-    #[doc(hidden)]
     pub drain: Option<super::DrainProgress>,
-    /// `None` from release 0.6 and older.
-    #[doc(hidden)]
+    /// What the node has lately computed and sent.
     pub traffic: Option<super::NodeTraffic>,
 }
 
@@ -138,6 +119,5 @@ impl CacheUse {
     /// The longest time between two reports of a running turn.
     pub const REPEAT_US: u64 = 4_000_000;
     /// The most turns in one list of a frame.
-    #[doc(hidden)]
     pub const TURNS_MAX: usize = 256;
 }

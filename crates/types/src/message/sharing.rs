@@ -10,7 +10,6 @@ use crate::ids::{ReplicaId, RequestId};
 
 /// One tier of one tenant at one gateway.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct TenantUse {
     pub owner: Owner,
     pub is_flex: bool,
@@ -28,7 +27,6 @@ pub struct TenantUse {
 
 /// A waiting request's reservation of space on a node.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Reservation {
     pub request: RequestId,
     pub owner: Owner,
@@ -45,7 +43,6 @@ pub struct Reservation {
 
 /// A [`Reservation`] as its node sees it.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct NodeReservation {
     pub gateway: ReplicaId,
     pub reservation: Reservation,
@@ -55,7 +52,6 @@ pub struct NodeReservation {
 
 /// From a gateway to a node. A field that is not set changes nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct QueueReport {
     /// All of the gateway's reservations on this node, each with its age in microseconds. They last for [`Self::LEASE_US`].
     pub reservations: Option<Vec<(Reservation, u64)>>,
@@ -76,7 +72,6 @@ impl QueueReport {
 
 /// What a node's [`Work`](super::Work) does not say.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct WorkParts {
     /// The flex tier's part of its sequences, their tokens and their blocks.
     pub flex_sequences: u32,
@@ -90,7 +85,6 @@ pub struct WorkParts {
 
 /// From a node to each gateway that has sent it a [`QueueReport`]: before a [`Work`](super::Work), if something has changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct WorkDetails {
     pub parts: WorkParts,
     /// The reservations of all gateways, oldest first.

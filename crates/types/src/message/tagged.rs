@@ -1,4 +1,4 @@
-//! Protocol 4's options: a frame is a fixed part and a list of tagged entries, so a new option is one row of the table below.
+//! Options on the wire: a frame is a fixed part and a list of tagged entries, so a new option is one row of the table below.
 //!
 //! A field that has its default value is not sent. A receiver drops an optional entry that it does not know, and does not forward
 //! it. An unknown required entry fails its request ([`Frame::refusal`](super::Frame::refusal)) and leaves the link open.
@@ -9,16 +9,15 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::{Assignment, CacheUse, Fetch, FetchRequest, NodeDetails, OpenTransfer, Options, ScoredToken, Ticket, TokenOut};
 use super::{QueueReport, WorkDetails};
 use crate::kinds::{AlignedVec, Field, KindError, Tag, read_fields, write_fields};
-use crate::version::Version;
 
 /// Entries in one frame. The frame's own limit bounds their sizes.
 pub(super) const ENTRIES_MAX: usize = 256;
 
-/// Implements [`Table`] from rows of `TAG required since VERSION: field` and `TAG optional: field`.
+/// Implements [`Table`] from rows of `TAG required: field` and `TAG optional: field`.
 /// `includes` adds the rows of a field's own table, and `unsupported` names where an unknown required tag is kept.
 macro_rules! tables {
     ($($name:ident $(includes $inner:ident)? $(, $unsupported:ident)? {
-        $($tag:literal $need:ident $(since $since:ident)?: $($field:ident).+,)+
+        $($tag:literal $need:ident: $($field:ident).+,)+
     })+) => {$(
         impl Table for $name {
             fn write_entries(&self, entries: &mut Vec<Entry>) {
@@ -26,7 +25,7 @@ macro_rules! tables {
                 $(if is_set(&self.$($field).+) {
                     let mut value = AlignedVec::new();
                     write_fields(&Field(&self.$($field).+), &mut value);
-                    entries.push(Entry { tag: $tag, required: tables!(@$need $($since)?).is_some(), value: value.into_vec() });
+                    entries.push(Entry { tag: $tag, required: tables!(@$need), value: value.into_vec() });
                 })+
                 $(entries.extend(self.$unsupported.map(|tag| Entry { tag, required: true, value: Vec::new() }));)?
             }
@@ -38,53 +37,44 @@ macro_rules! tables {
                 }
                 Ok(true)
             }
-
-            fn required_version(&self) -> Version {
-                let versions = [
-                    $(Some(self.$inner.required_version()),)?
-                    $(tables!(@$need $($since)?).filter(|_| is_set(&self.$($field).+)),)+
-                    $(self.$unsupported.map(|_| Version::V4),)?
-                ];
-                versions.into_iter().flatten().max().unwrap_or(Version::MIN)
-            }
         }
     )+};
-    (@required $since:ident) => { Some(Version::$since) };
-    (@optional) => { None::<Version> };
+    (@required) => { true };
+    (@optional) => { false };
 }
 
-// All tables share one space of tags. A released row never changes, nor does the type of its field: take a new tag.
+// All tables share one space of tags. Within a protocol a row never changes, nor does the type of its field: take a new tag.
 tables! {
     Options {
-        1 required since V3: logits.min_p,
-        2 required since V3: logits.presence_penalty,
-        3 required since V3: logits.frequency_penalty,
-        4 required since V3: logits.repetition_penalty,
-        5 required since V3: logits.min_tokens,
-        6 required since V3: logits.logit_bias,
-        7 required since V3: logits.allowed_tokens,
-        8 required since V3: logits.bad_words,
-        9 required since V3: logits.grammar,
-        10 required since V3: logits.logprobs,
-        11 required since V3: logits.prompt_logprobs,
+        1 required: logits.min_p,
+        2 required: logits.presence_penalty,
+        3 required: logits.frequency_penalty,
+        4 required: logits.repetition_penalty,
+        5 required: logits.min_tokens,
+        6 required: logits.logit_bias,
+        7 required: logits.allowed_tokens,
+        8 required: logits.bad_words,
+        9 required: logits.grammar,
+        10 required: logits.logprobs,
+        11 required: logits.prompt_logprobs,
         12 optional: retain,
         13 optional: cache_key,
         14 optional: reads.holder,
         15 optional: reads.decode_percent,
-        30 required since V4: logits.thinking,
-        60 required since V4: images,
-        65 required since V4: adapter,
-        66 required since V4: pooling,
+        30 required: logits.thinking,
+        60 required: images,
+        65 required: adapter,
+        66 required: pooling,
         180 optional: breakpoints,
         190 optional: reads.may_return,
         191 optional: reads.compute_ns_per_token,
-        224 required since V6: logits.processed_logprobs,
+        224 required: logits.processed_logprobs,
     }
     Assignment includes options, unsupported {
         16 optional: priority,
         22 optional: granted_priority,
         50 optional: tpot_slo_us,
-        51 required since V4: decodes_on_prefill_node,
+        51 required: decodes_on_prefill_node,
         55 optional: light,
         76 optional: suspicion,
         80 optional: step_target_us,
@@ -97,19 +87,19 @@ tables! {
         223 optional: expected_blocks,
     }
     OpenTransfer includes assignment, unsupported {
-        17 required since V3: window_from,
+        17 required: window_from,
         90 optional: head,
     }
     FetchRequest, unsupported {
-        18 required since V3: window_from,
+        18 required: window_from,
         19 optional: by_layer,
         91 optional: head,
         171 optional: wants_reports,
     }
     ScoredToken, unsupported {
-        20 required since V3: scores.token,
-        21 required since V3: scores.prompt,
-        67 required since V4: scores.embedding,
+        20 required: scores.token,
+        21 required: scores.prompt,
+        67 required: scores.embedding,
         95 optional: draft,
         170 optional: short_loads,
         181 optional: retained_tokens,
@@ -126,28 +116,21 @@ tables! {
         77 optional: capabilities,
         78 optional: adapter_failures,
         100 optional: data_parallel,
-        110 optional: live_migration,
         120 optional: zone,
         121 optional: rtt_us,
         122 optional: paths,
         140 optional: engine_stalled_s,
         150 optional: kv_offload,
         151 optional: warnings,
-        161 optional: reports_cache_use,
-        183 optional: takes_background,
         184 optional: keeps_states,
-        200 optional: answers_probes,
         201 optional: recent_steps,
         210 optional: image_pixels_max,
         211 optional: context_flags,
         225 optional: tokenizer_content,
         226 optional: copies_adapters,
-        231 optional: takes_standby,
         232 optional: sampling_defaults,
         240 optional: shared_memory_peers,
-        250 optional: takes_queue_reports,
         261 optional: template_digest,
-        262 optional: shares_adapters,
         263 optional: missing_adapters,
         264 optional: stored_kv,
         265 optional: has_stalled,
@@ -159,11 +142,9 @@ tables! {
         163 optional: shared_capacity_blocks,
         164 optional: sessions,
         166 optional: session_ranks,
-        167 optional: relays_turns,
         168 optional: queued_turns,
         172 optional: storage_faults,
         173 optional: losses,
-        220 optional: takes_histories,
         221 optional: drain,
         222 optional: traffic,
         230 optional: session_requests,
@@ -204,9 +185,6 @@ pub(super) trait Table {
 
     /// Sets the field that `entry` names. `false` if there is none.
     fn read_entry(&mut self, kind: Tag, entry: &Entry) -> Result<bool, KindError>;
-
-    /// The oldest protocol version that carries every required field that is set.
-    fn required_version(&self) -> Version;
 }
 
 /// The payload of a frame: an archive of its fixed part and its entries, in the order of their tags.

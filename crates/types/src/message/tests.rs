@@ -1,18 +1,19 @@
-//! Conversions between protocol versions, and the rules of tagged options.
+//! The rules of tagged options.
 
 use alloc::vec;
 use alloc::vec::Vec;
 
+use rkyv::{Archive, Serialize};
+
 use super::tagged::ENTRIES_MAX;
 use super::*;
 use crate::identity::TenantKey;
-use crate::ids::{ReplicaId, RequestId};
+use crate::ids::{AttemptId, ReplicaId, RequestId};
 use crate::kinds::{AlignedVec, KindError, Kinds, Tag, write_fields};
 use crate::sampling::Sampling;
-use crate::version::Version;
 
 const ATTEMPT: AttemptId = AttemptId { request: RequestId(7), attempt: 1 };
-const BUDGET_US: u64 = 5 * PRIORITY_STEP_US;
+const BUDGET_US: u64 = 300_000_000;
 const UNKNOWN: u16 = 900;
 
 fn ticket(budget_us: u64) -> Ticket {
@@ -74,54 +75,24 @@ fn foreign(kind: u16, entries: Vec<Foreign>) -> Result<Frame, KindError> {
 }
 
 #[test]
-fn each_current_frame_has_one_released_form_and_returns_from_it() {
+fn a_frame_comes_back_with_its_options() {
     let scores = Scores { token: Some(Logprobs::new(-1.0, 1, Vec::new())), ..Scores::default() };
-    let (plain, ticket, scored) = (assignment(Options::default(), 0), || ticket(BUDGET_US), ScoredToken::new(token()));
-    let cases = [
-        (Frame::Assignment(plain.clone()), Message::Assign(ticket()).into(), Version::V2),
-        (Frame::Assignment(assignment(hints(), 0)), Frame::Assign(ticket(), hints()), Version::V2),
-        (Frame::Assignment(assignment(logprobs(), 0)), Frame::Assign(ticket(), logprobs()), Version::V3),
-        (open(plain.clone(), 0), Message::Open(Open { ticket: ticket() }).into(), Version::V2),
-        (open(assignment(hints(), 0), 0), Frame::Open(ticket(), hints()), Version::V2),
-        (open(assignment(logprobs(), 0), 0), Frame::Open(ticket(), logprobs()), Version::V3),
-        (open(plain, 2), Frame::OpenWindow(ticket(), Options::default(), 2), Version::V3),
-        (fetch(0, false), Frame::Fetch(Fetch::default()), Version::V3),
-        (fetch(0, true), Frame::FetchByLayer(Fetch::default()), Version::V3),
-        (fetch(2, false), Frame::FetchWindow(Fetch::default(), 2), Version::V3),
-        (Frame::ScoredToken(scored.clone()), Message::Token(token()).into(), Version::V2),
-        (Frame::ScoredToken(ScoredToken { scores: scores.clone(), ..scored }), Frame::Token(token(), scores), Version::V3),
+    let urgent = Assignment { granted_priority: -1, ..assignment(hints(), i32::MIN) };
+    let frames = [
+        Frame::Assignment(assignment(Options::default(), 0)),
+        Frame::Assignment(assignment(logprobs(), 0)),
+        Frame::Assignment(urgent.clone()),
+        open(urgent, 0),
+        open(assignment(logprobs(), 0), 2),
+        fetch(0, false),
+        fetch(2, true),
+        Frame::ScoredToken(ScoredToken::new(token())),
+        Frame::ScoredToken(ScoredToken { scores, ..ScoredToken::new(token()) }),
     ];
-    for (current, released, version) in cases {
-        assert_eq!(current.clone().into_released(), released);
-        assert_eq!(released.clone().into_current(), current);
-        assert_eq!(read_back(&current), current);
-        assert_eq!((current.min_version(), released.min_version()), (version, version), "{current:?}");
-        assert_eq!(current.clone().into_message().is_some(), version == Version::V2, "{current:?}");
-        assert_eq!((current.is_about_tiers(), current.refusal()), (released.is_about_tiers(), None));
-        for role in [Role::Coordinator, Role::Prefill, Role::Decode, Role::Admin] {
-            assert_eq!(current.may_send(role), released.may_send(role), "{role:?}: {current:?}");
-        }
+    for frame in frames {
+        assert_eq!(read_back(&frame), frame);
+        assert_eq!(frame.refusal(), None);
     }
-}
-
-#[test]
-fn priority_is_a_field_in_protocol_4_and_shifts_the_budget_before() {
-    let ungranted = [(1, 0, 6), (i32::MAX, 0, 7), (-2, 0, 5), (i32::MIN, 0, 5)];
-    for (priority, granted_priority, steps) in ungranted.into_iter().chain([(-5, -1, 4), (-2, -2, 3), (i32::MIN, i32::MIN, 3)]) {
-        let (sent, shifted) = (Assignment { granted_priority, ..assignment(hints(), priority) }, ticket(steps * PRIORITY_STEP_US));
-        assert_eq!(sent.shifted_budget_us(), shifted.budget_us);
-        let (assign, open) = (Frame::Assignment(sent.clone()), open(sent, 0));
-        assert_eq!((&read_back(&assign), &read_back(&open)), (&assign, &open));
-        assert_eq!(assign.clone().into_released(), Frame::Assign(shifted.clone(), hints()));
-        assert_eq!(assign.into_message(), Some(Message::Assign(shifted.clone())));
-        assert_eq!(open.into_message(), Some(Message::Open(Open { ticket: shifted })));
-    }
-}
-
-#[test]
-fn fetch_options_combine_in_protocol_4_and_the_window_wins_before() {
-    assert_eq!(read_back(&fetch(2, true)), fetch(2, true));
-    assert_eq!(fetch(2, true).into_released(), Frame::FetchWindow(Fetch::default(), 2));
 }
 
 #[test]
@@ -138,16 +109,13 @@ fn an_unknown_required_entry_ends_its_request() {
         let refusal = frame.refusal().expect("it is refused");
         assert_eq!(refusal.is_reply, kind != 73);
         match (kind, refusal.frame) {
-            (70 | 73, Frame::Message(Message::Failed(AttemptFailed { attempt, kind, detail })))
-            | (71, Frame::Message(Message::Declined { attempt, kind, detail })) => {
+            (70 | 73, Frame::Failed(AttemptFailed { attempt, kind, detail })) | (71, Frame::Declined { attempt, kind, detail }) => {
                 assert_eq!((attempt, kind), (ATTEMPT, FailKind::BadTicket));
                 assert!(detail.starts_with("required option 900 is unknown"), "{detail}");
             }
             other => assert_eq!(other, (72, Frame::Fetching(AttemptId::default(), Some(0)))),
         }
-        // No conversion may lose the requirement.
-        assert_eq!((&read_back(&frame), &frame.clone().into_released()), (&frame, &frame));
-        assert_eq!((frame.min_version(), frame.into_message()), (Version::V4, None));
+        assert_eq!(read_back(&frame), frame, "a frame that is sent on keeps its requirement");
     }
 }
 

@@ -12,7 +12,6 @@ use crate::tier::Deleted;
 
 /// Prompt tokens that were not computed, by where their KV came from.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Hits {
     /// The node's own pool.
     pub memory: u64,
@@ -56,7 +55,6 @@ impl Hits {
 
 /// The state of one storage tier. Counters run from the start of the process.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct StoreLoad {
     /// Equal on all nodes that mount the same storage.
     pub id: u64,
@@ -108,7 +106,6 @@ pub struct StoreLoad {
 
 /// A node's tiers. A node that reports them can also fetch and serve blocks.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct TierLoad {
     /// Its disk.
     pub disk: Option<StoreLoad>,
@@ -132,9 +129,7 @@ impl TierLoad {
 }
 
 /// The time in which a node had no prompt to compute while its sequences loaded, by what they waited for.
-#[doc(hidden)]
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct LoadWaits {
     /// Its own storage, or that of the node that it fetched from.
     pub storage_us: u64,
@@ -152,7 +147,6 @@ impl LoadWaits {
 
 /// A node that another one may dial.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Source {
     /// Who and where.
     pub peer: Peer,
@@ -169,32 +163,21 @@ impl Source {
 }
 
 /// The router's advice on where the prefill node gets the blocks that it lacks.
-#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reads {
     /// A node that holds this many leading blocks.
     pub holder: Option<(Source, u32)>,
     /// The share of the blocks on shared storage that the decode node reads and forwards.
     pub decode_percent: u8,
-    /// If the holder cannot be reached, the node fails the attempt with [`FETCH_FAILED_PREFIX`] instead of computing its blocks.
-    /// Since protocol 4.
-    #[doc(hidden)]
-    #[rkyv(with = Skip)]
+    /// If the holder cannot be reached, the node fails the attempt as [`FetchFailed`](super::FailKind::FetchFailed)
+    /// instead of computing its blocks.
     pub may_return: bool,
     /// The holder's time to compute a token of those blocks, for a node that has not measured its own; 0 if it is not known.
-    /// Since protocol 4.
-    #[doc(hidden)]
-    #[rkyv(with = Skip)]
     pub compute_ns_per_token: u64,
 }
 
-/// Begins the detail of an attempt that failed as [`Reads::may_return`] allows. Its kind is `PeerLost`.
-#[doc(hidden)]
-pub const FETCH_FAILED_PREFIX: &str = "the fetch from the holder failed: ";
-
 /// Asks a node for blocks `from..` of a chain. They arrive as KV streams that name `id` and `generation`.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Fetch {
     /// Never used twice.
     pub id: AttemptId,
@@ -212,7 +195,6 @@ pub struct Fetch {
 
 /// A draining node invites its successor to fetch a chain.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Offer {
     /// The chain's tenant.
     pub owner: Owner,
@@ -232,7 +214,6 @@ impl Offer {
 
 /// What the log says about storage tiers.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct StoragePolicy {
     /// Log index of its last change.
     pub index: u64,

@@ -4,7 +4,6 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 /// Sums in which a request's weight fades with its age. A new request has the weight [`Self::WEIGHT`].
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct NodeTraffic {
     pub prompts: u64,
     /// The uncached tokens of the prompts, and their pairs of positions in attention.

@@ -2,12 +2,8 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// The detail of a [`FailKind::Stopping`](super::FailKind::Stopping) for each sequence of the step in which an engine failed for good.
-pub const ENGINE_FAILED: &str = "the engine failed in a step with this request";
-
 /// Whether a node may have died of a request.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Suspicion {
     /// No node has died under it since it last made progress.
     #[default]
@@ -20,7 +16,6 @@ pub enum Suspicion {
 
 /// A step of a [strong](Suspicion::Strong) suspect's trial. Only peers that know of suspects send or receive one.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Trial {
     /// From the node: this suspect is next.
     Ready,

@@ -10,7 +10,7 @@ use crate::ids::{Epoch, NodeId};
 
 /// In [`Frame::WeightsRead`](super::Frame::WeightsRead): the manifest, not a piece.
 pub const WEIGHTS_MANIFEST: u32 = u32::MAX;
-/// No node has this number before it has an epoch, and earlier releases ignore it then.
+/// No node has this number before it has an epoch.
 const SEEKS_WEIGHTS: NodeId = NodeId(u32::MAX);
 
 impl Hello {
@@ -29,7 +29,6 @@ impl Hello {
 
 /// Asks a coordinator who has a model.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct WeightsQuery {
     /// Its served name. A coordinator with one model answers for that one, whatever the name.
     pub model: String,
@@ -41,7 +40,6 @@ pub struct WeightsQuery {
 
 /// A coordinator's answer about a model that it serves.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct WeightsAnswer {
     /// Its served name.
     pub model: String,
@@ -55,7 +53,6 @@ pub struct WeightsAnswer {
 
 /// A node that offers its model.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct WeightsSource {
     /// Its name.
     pub name: String,

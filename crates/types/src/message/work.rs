@@ -46,10 +46,8 @@ impl StepShape {
 
 /// A node's model of its step time, which it fits to the steps that it runs.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct StepTimes {
     /// Picoseconds for each feature of a step.
-    #[doc(hidden)]
     pub terms_ps: [u64; 9],
     /// The node has timed a step without prompts.
     pub knows_decode: bool,
@@ -58,24 +56,15 @@ pub struct StepTimes {
 }
 
 impl StepTimes {
-    #[doc(hidden)]
     pub const TERMS: usize = 9;
-    #[doc(hidden)]
     pub const FLOOR: usize = 0;
-    #[doc(hidden)]
     pub const SEQUENCE: usize = 1;
-    #[doc(hidden)]
     pub const CONTEXT: usize = 2;
-    #[doc(hidden)]
     pub const PROMPT: usize = 3;
-    #[doc(hidden)]
     pub const TOKEN: usize = 4;
-    #[doc(hidden)]
     pub const PAIR: usize = 5;
-    #[doc(hidden)]
     pub const FIRST_KNOT: usize = 6;
     /// Prompt tokens of a step at full speed.
-    #[doc(hidden)]
     pub const FULL_TOKENS: usize = 2_048;
 
     /// Steps that take `floor_us`, `sequence_us` for each decoding sequence and `token_us` for each prompt token.
@@ -162,7 +151,6 @@ impl StepCurve {
 
 /// From a node to each gateway that has asked for it: with every heartbeat, and soon after a prompt arrives or ends.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Work {
     /// For the node as a whole: over its pipeline stages, and with the drafts that its sequences have.
     pub times: StepTimes,
@@ -191,14 +179,21 @@ impl Work {
             / self.tokens_per_step()) as u64
     }
 
-    #[doc(hidden)]
     pub fn tokens_per_step(&self) -> f64 {
         1.0 + f64::from(self.accepted_permille) / 1e3
     }
 
     /// The share of its prefill speed that the node has while its sequences get a token every `period_us`.
-    #[doc(hidden)]
     pub fn speed(&self, curve: &StepCurve, period_us: f64) -> f64 {
         curve.speed(StepShape::decoding(self.sequences.into(), self.context_tokens as f64), period_us * self.tokens_per_step())
     }
+}
+
+/// The time of a prompt token on a node that has not measured it, in nanoseconds: a small model on a CPU.
+pub const DEFAULT_PREFILL_NS_PER_TOKEN: u64 = 1_000_000;
+
+/// A step model's nanoseconds for a prompt token, and its picoseconds for a pair of tokens.
+#[must_use]
+pub fn prefill_rates(curve: &StepCurve) -> [u64; 2] {
+    [((curve.token_us() * 1e3 + 0.5) as u64).max(1), (curve.0[StepTimes::PAIR] * 1e6 + 0.5) as u64]
 }

@@ -10,7 +10,6 @@ const ZONE_BYTES_MAX: usize = 63;
 
 /// The KV that a node has sent to one peer since its last report.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct PathSample {
     /// The receiver's name.
     pub peer: String,

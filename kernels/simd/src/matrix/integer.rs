@@ -5,9 +5,11 @@
 //! formats have a line for each bit of a code, and [`fields`] says where a quad's bits are. As many quads as possible lie whole in the
 //! low bits of a line, because one mask then unpacks them.
 
+use millrace_ggml::GgmlType;
+
 use super::grouped::{self, Panel};
 use super::lut::{self, Lut};
-use super::{BLOCK, BlockFormat, Encoding, Format, Part, Scaled, Unpacked};
+use super::{BLOCK, Encoding, Format, Part, Scaled, Unpacked};
 use crate::buffer::Line;
 use crate::lanes::{LANES, Portable, Simd, prefetch_l2};
 use crate::rows::{HALF_ZERO_CODE, ZERO_CODES};
@@ -98,13 +100,13 @@ impl Part {
     /// `None` unless integer dot products apply.
     pub(crate) fn integer_format(&self) -> Option<IntegerFormat> {
         match (&self.encoding, self.format) {
-            (Encoding::Blocks(BlockFormat::Q5_0), _) => Some(Q5_0),
-            (Encoding::Blocks(BlockFormat::Q5_1), _) => Some(Q5_1),
-            (Encoding::Blocks(BlockFormat::Q4_K), _) => Some(Q4_K),
-            (Encoding::Blocks(BlockFormat::Q5_K), _) => Some(Q5_K),
-            (Encoding::Blocks(BlockFormat::Q6_K), _) => Some(Q6_K),
-            (Encoding::Blocks(BlockFormat::IQ4_NL), _) => Some(IQ4_NL),
-            (Encoding::Blocks(BlockFormat::IQ4_XS), _) => Some(IQ4_XS),
+            (Encoding::Blocks(GgmlType::Q5_0), _) => Some(Q5_0),
+            (Encoding::Blocks(GgmlType::Q5_1), _) => Some(Q5_1),
+            (Encoding::Blocks(GgmlType::Q4_K), _) => Some(Q4_K),
+            (Encoding::Blocks(GgmlType::Q5_K), _) => Some(Q5_K),
+            (Encoding::Blocks(GgmlType::Q6_K), _) => Some(Q6_K),
+            (Encoding::Blocks(GgmlType::IQ4_NL), _) => Some(IQ4_NL),
+            (Encoding::Blocks(GgmlType::IQ4_XS), _) => Some(IQ4_XS),
             (Encoding::Lut(_), _) => Some(LUT4),
             (Encoding::Grouped(groups), _) if groups.has_integer_blocks() => {
                 Some(if groups.code == grouped::FP4 { MXFP4 } else { INT4 })

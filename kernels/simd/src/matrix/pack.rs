@@ -2,11 +2,12 @@
 
 use std::io::ErrorKind;
 
+use millrace_ggml::GgmlType;
 use parking_lot::Mutex;
 
 use super::grouped::{FP8, GroupedSource, Groups, INT4};
 use super::lut::{self, Lut};
-use super::{BLOCK, BlockFormat, Encoding, Format, Matrix, Part, Source};
+use super::{BLOCK, Encoding, Format, Matrix, Part, Source, blocks};
 use crate::buffer::{Arena, Buffer, Line};
 use crate::int16::{GROUP_STEPS, round_panel};
 use crate::isa::Isa;
@@ -116,10 +117,14 @@ impl Packer {
     ///
     /// # Errors
     /// [`MatrixError`] when `bytes` are not whole rows of whole blocks, or none, or there is no memory for them.
-    pub fn pack_blocks(&self, columns: usize, blocks: BlockFormat, bytes: &[u8]) -> Result<Matrix, MatrixError> {
-        let shape = BlockShape { size: blocks.block_size(), step_lines: blocks.step_lines(), scale_sets: blocks.scale_sets() };
-        self.pack_rows((columns, bytes), shape, Encoding::Blocks(blocks), |row, lane, lines, sets| {
-            blocks.copy_row(row, lane, lines, sets);
+    ///
+    /// # Panics
+    /// Unless `dtype` is `Q5_0`, `Q5_1`, `Q4_K`, `Q5_K`, `Q6_K`, `IQ4_NL` or `IQ4_XS`.
+    pub fn pack_blocks(&self, columns: usize, dtype: GgmlType, bytes: &[u8]) -> Result<Matrix, MatrixError> {
+        let shape =
+            BlockShape { size: dtype.block(), step_lines: blocks::step_lines(dtype), scale_sets: blocks::scale_sets(dtype) };
+        self.pack_rows((columns, bytes), shape, Encoding::Blocks(dtype), |row, lane, lines, sets| {
+            blocks::copy_row(dtype, row, lane, lines, sets);
         })
     }
 
@@ -130,7 +135,6 @@ impl Packer {
     ///
     /// # Panics
     /// When a value of `table` is outside `-64..64`.
-    #[doc(hidden)]
     pub fn pack_lut(&self, columns: usize, table: [i8; 16], bytes: &[u8]) -> Result<Matrix, MatrixError> {
         let shape = BlockShape { size: (lut::BLOCK_WEIGHTS, lut::BLOCK_BYTES), step_lines: lut::STEP_LINES, scale_sets: lut::SETS };
         self.pack_rows((columns, bytes), shape, Encoding::Lut(Lut::new(table, bytes)), lut::copy_row)

@@ -21,7 +21,6 @@ const LOAD_BLOCKS: usize = 32;
 
 /// A block that is uploaded by layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct LayerBlock {
     /// Where the host has it.
     pub host_slot: usize,

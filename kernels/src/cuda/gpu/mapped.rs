@@ -11,7 +11,7 @@ use cudarc::driver::{CudaContext, CudaStream, DriverError, sys};
 
 use super::{GpuError, doing};
 use crate::cuda::long_call::LongCall;
-use crate::piece::Piece;
+use millrace_simd::piece::Piece;
 
 /// The most that one call registers. It is a multiple of every page size.
 const REGISTERED_BYTES_MAX: usize = 64 << 30;
@@ -22,7 +22,6 @@ const PAGE_LOCK_LIMIT: &str =
 
 impl GpuError {
     /// The bytes that were left over, if this error is the driver's limit of page-locked memory.
-    #[doc(hidden)]
     #[must_use]
     pub fn unlocked_bytes(&self) -> Option<usize> {
         match self {

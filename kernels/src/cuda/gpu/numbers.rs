@@ -8,7 +8,7 @@ use bytemuck::Pod;
 use cudarc::driver::CudaContext;
 
 use super::{GpuError, Mapped};
-use crate::piece::{Part, Piece};
+use millrace_simd::piece::{Part, Piece};
 
 /// A slice in page-locked memory.
 pub(super) struct Numbers<T> {

@@ -3,11 +3,11 @@
 use cudarc::driver::{CudaFunction, PushKernelArg};
 
 use super::{COPY_BLOCKS_MAX, GpuError, Mapped, OnDevice, config, doing, open_context};
-use crate::Element;
 use crate::cuda::compile::load_module;
 use crate::cuda::stream::Compute;
 use crate::cuda::text::{THREADS, ops_text};
 use crate::host_rows::HostRows;
+use millrace_simd::element::Element;
 
 /// [`HostRows`] that are page-locked and mapped for one device.
 pub struct MappedRows {

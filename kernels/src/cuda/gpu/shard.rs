@@ -12,10 +12,10 @@ use cudarc::driver::{CudaContext, CudaStream, DeviceRepr, PushKernelArg};
 
 use super::upload::below;
 use super::{Gpu, GpuError, LayerCells, Numbers, OnDevice, Pool, config, doing};
-use crate::attention::DecodeShape;
 use crate::cuda::CellShape;
-use crate::element::Element;
 use crate::slab::{CELL_ALIGN, KvSlab, PageTable};
+use millrace_simd::attention::DecodeShape;
+use millrace_simd::element::Element;
 
 /// Blocks of threads that upload a slot.
 const LOAD_BLOCKS: usize = 32;

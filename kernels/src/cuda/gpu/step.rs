@@ -4,8 +4,8 @@ use cudarc::driver::{PushKernelArg, sys};
 
 use super::{COPY_BLOCKS_MAX, Gpu, GpuError, Landing, Mapped, OnDevice, config, doing};
 use crate::cuda::text::SPAN_NUMBERS;
-use crate::piece::{Part, Piece};
 use crate::slab::SeizedCell;
+use millrace_simd::piece::{Part, Piece};
 
 /// Blocks of threads that share a span, where spans may be whole pages.
 const PAGE_BLOCKS: usize = 8;

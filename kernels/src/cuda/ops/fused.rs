@@ -24,7 +24,6 @@ pub(super) struct Functions {
 
 /// What is added to the hidden states, `[tokens, width]`.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub enum Addend {
     /// In the element type of [`Ops`], as bytes.
     Elements(OnDevice<u8>),
@@ -34,7 +33,6 @@ pub enum Addend {
 
 /// `hidden = (hidden + added_norm(added)) * scale`, then `normed = norm(hidden)`.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct AddNorm {
     /// `[tokens, width]`.
     pub hidden: OnDevice<f32>,
@@ -66,7 +64,6 @@ impl AddNorm {
 
 /// The formula of a gated MLP.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub enum GateKind {
     /// `silu(gate) * up`.
     Silu,
@@ -90,7 +87,6 @@ pub enum GateKind {
 
 /// The activation of a gated MLP. Both tensors are of the element type of [`Ops`], as bytes.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct GatedActivation {
     /// The formula.
     pub kind: GateKind,
@@ -183,7 +179,6 @@ impl Ops {
     ///
     /// # Errors
     /// As [`Ops::sample`].
-    #[doc(hidden)]
     pub fn stream_weights(
         &self,
         [logits, matrices]: [OnDevice<f32>; 2],

@@ -15,7 +15,6 @@ pub(super) struct Functions {
 
 /// The RoPE of a step.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct LatentRope {
     /// Cosines and sines, `[tokens, rotary / 2]` each.
     pub angles: [OnDevice<f32>; 2],
@@ -27,7 +26,6 @@ pub struct LatentRope {
 
 /// The RMS norm of one part of MLA's down projection.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct LatentNorm {
     /// The weight and epsilon.
     pub norm: (OnDevice<f32>, f32),

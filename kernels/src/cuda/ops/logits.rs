@@ -16,7 +16,6 @@ pub(super) struct Functions {
 
 /// What is done to one row of logits, in the order of the fields. A mask has a bit for each token, and may end early.
 #[derive(Clone, Copy, Debug, Default)]
-#[non_exhaustive]
 pub struct EditRow<'a> {
     /// Its index in the logits.
     pub row: u32,
@@ -75,7 +74,6 @@ impl EditRow<'_> {
 
 /// Rows of logits with their edits, on the device.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct EditedRows {
     /// From [`EditRow::pack`].
     pub words: OnDevice<u32>,

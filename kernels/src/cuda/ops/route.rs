@@ -8,7 +8,6 @@ use super::{Ops, WARP, config};
 use crate::cuda::gpu::{GpuError, OnDevice, doing};
 
 /// See `route.cu`.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
 pub struct SoftplusRouter {
     /// `[tokens, experts]`.
@@ -38,7 +37,6 @@ impl Ops {
     ///
     /// # Errors
     /// As [`Ops::sample`].
-    #[doc(hidden)]
     pub fn route_softplus(&self, call: &SoftplusRouter) -> Result<(), GpuError> {
         let SoftplusRouter { tokens, experts, chosen, scale, .. } = *call;
         if experts < chosen {

@@ -4,7 +4,7 @@ use cudarc::driver::DeviceRepr;
 
 use super::{LOAD_NUMBERS, is_aligned};
 use crate::cuda::gpu::{GpuError, OnDevice};
-use crate::element::Element;
+use millrace_simd::element::Element;
 
 /// The tokens of a launch.
 #[derive(Clone, Copy, Debug)]

@@ -1,7 +1,7 @@
 //! The text of the kernels of sparse attention.
 
 use crate::cuda::text::common;
-use crate::element::Element;
+use millrace_simd::element::Element;
 
 /// Kernels that are compiled together. `is_aligned` is the macro `ALIGNED` of `tiles.cuh`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

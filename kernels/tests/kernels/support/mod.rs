@@ -3,7 +3,9 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use millrace_kernels::{DecodeShape, Element, KvSlab};
+use millrace_kernels::KvSlab;
+use millrace_simd::attention::DecodeShape;
+use millrace_simd::element::Element;
 
 /// Numbers in [-1, 1) from a counter.
 pub struct Noise(pub u64);

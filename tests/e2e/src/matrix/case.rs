@@ -2,13 +2,15 @@
 
 use std::time::{Duration, Instant};
 
-use millrace_core::message::Role;
+use millrace_admin::nodes::Node;
+use millrace_admin::status::Status;
+use millrace_types::message::Role;
 use tokio::sync::broadcast;
 use tokio::time::sleep;
 
 use super::client::Client;
 use super::{Asked, Case, Fault, Matrix, State, Victim, WIRE};
-use crate::cluster::{Node, Status, lives};
+use crate::cluster::lives;
 use crate::parts::{self, Line, MOVED, Parts, word};
 use crate::process;
 use crate::relay::{HANDOVER_WAYS, Way};

@@ -13,12 +13,10 @@ mod pause;
 use std::net::SocketAddr;
 
 use millrace_e2e::cluster::{Cluster, Plan};
-use millrace_e2e::parts::{self, Parts};
 use millrace_e2e::{WAIT_MAX, http};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::upgrade::{current, millctl, released};
 use crate::fixtures::{data, files};
 use chats::{APIS, Api, Case, Chat, question};
 
@@ -319,42 +317,5 @@ async fn sparse_hybrids_hit_in_a_full_pool() {
 async fn sparse_hybrids_hit_on_a_disk() {
     for setup in sparse_hybrids() {
         hits_after_a_restart(setup, "disk", &["--kv-disk-size", "1GiB"]).await;
-    }
-}
-
-/// Each kind of node is of both releases, and the prefill node and the decode node of a request may be either.
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the binaries of a release: make test-upgrade PREVIOUS=directory"]
-async fn chats_keep_their_answers_beside_nodes_of_the_previous_release() {
-    for variant in [0, 6] {
-        let setup = Setup::new(variant);
-        let directory = setup.directory();
-        let kv_blocks = (POOL_TOKENS / setup.block_tokens) as u32;
-        let plan = parts::Plan { model: directory.path().into(), checksum_us: None, kv_blocks, step_tokens: 256 };
-        let mut parts = Parts::start_with(&plan, current).await.unwrap();
-        parts.launcher = released;
-        for name in ["prefill-2", "decode-2"] {
-            let part = parts.find(name).unwrap();
-            let status = parts.end(part, "TERM", WAIT_MAX).await.unwrap();
-            assert!(status.success(), "{name}: {status}");
-            parts.spawn(part).unwrap();
-        }
-        parts.whole(WAIT_MAX).await.unwrap();
-        let mut client = Client { http: parts.http, setup, fillers: 0, _directory: directory };
-        // The numbers of the prefill node and the decode node that are in use.
-        let use_only = async |numbers: [usize; 2]| {
-            for (kind, number) in ["prefill", "decode"].into_iter().zip(numbers) {
-                millctl(&parts, &format!("nodes uncordon {kind}-{number}")).await;
-                millctl(&parts, &format!("nodes cordon {kind}-{}", 3 - number)).await;
-            }
-        };
-        let pairs = [[1, 2], [2, 1], [1, 1], [2, 2]];
-        for (index, (_, case)) in client.cases().await.into_iter().enumerate() {
-            use_only(pairs[index % 4]).await;
-            client.begin(Api::Chat, &case).await;
-            use_only(pairs[index / 2 % 4]).await;
-            let response = client.post(Api::Chat.path(), &Api::Chat.body(&case.last)).await;
-            client.check_output(Api::Chat, &case.last, &response).await;
-        }
     }
 }

@@ -4,10 +4,10 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use millrace_core::message::Role;
 use millrace_e2e::launch::{Launch, Process};
 use millrace_e2e::testbed::Testbed;
 use millrace_e2e::tiny_model;
+use millrace_types::message::Role;
 
 const HANGING_LIBRARY: &str = r#"
 #include <stdio.h>

@@ -7,12 +7,13 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use futures_util::future::join_all;
+use millrace_admin::status::Status;
 use millrace_checkpoint::Checkpoint;
-use millrace_core::layout::KvDtype;
 use millrace_e2e::asked::Asked;
-use millrace_e2e::cluster::{Cluster, Plan, Status};
+use millrace_e2e::cluster::{Cluster, Plan};
 use millrace_e2e::golden::{Row, read};
 use millrace_e2e::{WAIT_MAX, eventually, http, in_tries, process, turns};
+use millrace_types::layout::KvDtype;
 use serde_json::{Value, json};
 
 use crate::e2e::fleet::Fleet;

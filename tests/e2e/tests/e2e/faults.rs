@@ -7,8 +7,9 @@
 #![allow(clippy::unwrap_used)]
 
 use futures_util::future::join_all;
+use millrace_admin::status::Status;
 use millrace_e2e::asked::Asked;
-use millrace_e2e::cluster::{Cluster, Plan, Status};
+use millrace_e2e::cluster::{Cluster, Plan};
 use millrace_e2e::process::{self, kill};
 use millrace_e2e::tiny_model;
 use serde_json::json;
@@ -61,7 +62,7 @@ async fn serves(asked: &Asked, what: &str) {
 /// Who is killed: nodes by name, replicas by what they are when it happens.
 fn victim(status: &Status, who: &str) -> (String, u32) {
     let replica = |leads: bool, nth: usize| {
-        let fits = |member: &&millrace_e2e::cluster::Member| (Some(&member.name) == status.leader.as_ref()) == leads;
+        let fits = |member: &&millrace_admin::members::Member| (Some(&member.name) == status.leader.as_ref()) == leads;
         let member = status.members.iter().filter(fits).nth(nth).unwrap_or_else(|| panic!("no {who}: {status:?}"));
         (member.name.clone(), member.pid.unwrap())
     };

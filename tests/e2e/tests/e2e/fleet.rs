@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use coordinator::ctl::front::Gateway;
-use millrace_core::message::Role;
 use millrace_e2e::launch::{Launch, Process};
 use millrace_e2e::process::{Ended, address, binary, home};
 use millrace_e2e::testbed::{CLUSTER, Testbed, peers, program};
 use millrace_e2e::{WAIT_MAX, eventually, http};
+use millrace_proxy::Gateway;
+use millrace_types::message::Role;
 use serde_json::Value;
 use tokio::process::Command;
 use tokio::sync::watch;

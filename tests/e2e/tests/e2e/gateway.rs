@@ -2,8 +2,10 @@
 //! unbroken answer with the tokens, the text and the usage of an undisturbed one, and no block stays in use.
 #![allow(clippy::unwrap_used)]
 
+use millrace_admin::members::Member;
+use millrace_admin::status::Status;
 use millrace_e2e::asked::Asked;
-use millrace_e2e::cluster::{self, Cluster, Member, Plan, Status};
+use millrace_e2e::cluster::{self, Cluster, Plan};
 use millrace_e2e::stream::{Answer, End, Event, Events};
 use millrace_e2e::{TRIES_MAX, http, in_tries, process, prompt, real_model};
 use serde_json::{Value, json};

@@ -8,135 +8,38 @@ use std::path::{Path, PathBuf};
 use cargo_metadata::{DependencyKind, Metadata, MetadataCommand, PackageId};
 use millrace_e2e::repository;
 
-/// Each member, and the members that it may depend on.
-const EDGES: &[(&str, &[&str])] = &[
-    ("millrace-types", &[]),
-    ("millrace-core", &["millrace-types"]),
-    ("millrace-simd", &[]),
-    ("millrace-kernels", &["millrace-files", "millrace-simd"]),
-    ("millrace-memory", &[]),
-    ("millrace-checkpoint", &["millrace-types", "millrace-files", "millrace-memory"]),
-    ("millrace-net", &["millrace-types", "millrace-files", "millrace-memory"]),
-    ("millrace-options", &["millrace-checkpoint", "millrace-memory", "millrace-types", "millrace-net"]),
-    ("millrace-control", &["millrace-core", "millrace-memory"]),
-    (
-        "millrace-api",
-        &["millrace-checkpoint", "millrace-control", "millrace-core", "millrace-files", "millrace-memory", "millrace-probes"],
-    ),
-    ("millrace-probes", &[]),
-    ("millrace-proxy", &["millrace-net", "millrace-api", "millrace-memory"]),
-    (
-        "millctl",
-        &[
-            "millrace-api",
-            "millrace-checkpoint",
-            "millrace-core",
-            "millrace-files",
-            "millrace-log",
-            "millrace-net",
-            "millrace-options",
-            "millrace-proxy",
-        ],
-    ),
-    ("millrace-log", &[]),
-    ("millrace-storage", &["millrace-core"]),
-    ("millrace-adapters", &["millrace-checkpoint", "millrace-core", "millrace-net"]),
-    ("millrace-files", &[]),
-    ("millrace-simulator", &["millrace-checkpoint", "millrace-control", "millrace-core", "millrace-options", "millrace-timing"]),
-    // All but the first are for the program alone: see `the_load_generators_library_uses_no_cluster_code`.
-    (
-        "millload",
-        &[
-            "millrace-files",
-            "millrace-checkpoint",
-            "millrace-control",
-            "millrace-core",
-            "millrace-options",
-            "millrace-simulator",
-            "millrace-timing",
-        ],
-    ),
-    ("millrace-timing", &["millrace-checkpoint", "millrace-types", "millrace-files"]),
-    ("millrace-c10d", &[]),
-    (
-        "millrace-model",
-        &[
-            "millrace-c10d",
-            "millrace-core",
-            "millrace-checkpoint",
-            "millrace-kernels",
-            "millrace-memory",
-            "millrace-options",
-            "millrace-timing",
-            "millrace-types",
-        ],
-    ),
-    (
-        "millrace-node",
-        &[
-            "millrace-adapters",
-            "millrace-checkpoint",
-            "millrace-core",
-            "millrace-files",
-            "millrace-kernels",
-            "millrace-net",
-            "millrace-options",
-            "millrace-probes",
-            "millrace-storage",
-            "millrace-types",
-        ],
-    ),
-    (
-        "millrace-node-main",
-        &["millrace-core", "millrace-kernels", "millrace-memory", "millrace-model", "millrace-node", "millrace-options"],
-    ),
-    ("prefill-node", &["millrace-node-main"]),
-    ("decode-node", &["millrace-node-main"]),
-    (
-        "coordinator",
-        &[
-            "millctl",
-            "millrace-adapters",
-            "millrace-api",
-            "millrace-checkpoint",
-            "millrace-control",
-            "millrace-core",
-            "millrace-log",
-            "millrace-memory",
-            "millrace-net",
-        ],
-    ),
-    ("millrace-e2e", TESTED),
-    (
-        "millrace-sim",
-        &["millrace-control", "millrace-core", "millrace-kernels", "millrace-log", "millrace-net", "millrace-storage"],
-    ),
-    ("millrace-load", TESTED),
-    (
-        "millrace-fuzz",
-        &[
-            "millrace-types",
-            "millrace-core",
-            "millrace-checkpoint",
-            "millrace-node",
-            "millrace-log",
-            "millrace-storage",
-            "coordinator",
-            "millrace-load",
-        ],
-    ),
+/// The members by floor, from the lowest. A member may depend only on those of lower floors.
+const FLOORS: &[&[&str]] = &[
+    &[
+        "millrace-types",
+        "millrace-files",
+        "millrace-host",
+        "millrace-log",
+        "millrace-probes",
+        "millrace-ggml",
+        "millrace-c10d",
+        "millrace-admin",
+    ],
+    &["millrace-simd"],
+    &["millrace-scheduler", "millrace-cluster", "millrace-checkpoint", "millrace-net", "millrace-telemetry", "millrace-kernels"],
+    &["millrace-control", "millrace-storage", "millrace-adapters", "millrace-options", "millrace-timing"],
+    &["millrace-api", "millrace-model", "millrace-node", "millrace-simulator"],
+    &["millrace-proxy", "millrace-node-main", "millload"],
+    &["coordinator", "millctl", "prefill-node", "decode-node"],
+    &["millrace-e2e", "millrace-sim", "millrace-load"],
+    &["millrace-fuzz"],
 ];
-/// What the packages of tests may depend on: everything but LibTorch, which comes with the nodes.
-const TESTED: &[&str] = &[
-    "millrace-core",
-    "millrace-checkpoint",
-    "millrace-kernels",
-    "millrace-log",
-    "millrace-net",
-    "millrace-node",
-    "millrace-control",
-    "coordinator",
-    "millload",
+/// Members, and what must not be compiled for them, even through others.
+const WALLS: &[(&[&str], &[&str])] = &[
+    // A node knows nothing of the gateway's rules or the replicated state.
+    (&["prefill-node", "decode-node"], &["millrace-cluster", "millrace-control"]),
+    // The gateway's side knows nothing of a node's scheduler.
+    (&["coordinator", "millctl", "millrace-proxy"], &["millrace-scheduler"]),
+    // Policy changes often and these seldom, so a change of policy does not recompile them.
+    (&["millrace-model", "millrace-checkpoint", "millrace-net"], &["millrace-scheduler", "millrace-cluster", "millrace-control"]),
+    // Telemetry needs no QUIC, and the transport needs neither telemetry nor flags.
+    (&["millrace-telemetry"], &["millrace-net"]),
+    (&["millrace-net"], &["millrace-options", "millrace-telemetry"]),
 ];
 /// Members that have LibTorch; all others must build without it.
 const WITH_LIBTORCH: [&str; 5] = ["millrace-c10d", "millrace-model", "millrace-node-main", "prefill-node", "decode-node"];
@@ -161,19 +64,25 @@ fn links(metadata: &Metadata, id: &PackageId) -> Vec<PackageId> {
 }
 
 #[test]
-fn members_depend_only_on_whom_they_may() {
+fn members_depend_only_on_lower_floors() {
     let metadata = metadata();
-    let allowed: BTreeMap<&str, &[&str]> = EDGES.iter().copied().collect();
+    let mut floors = BTreeMap::new();
+    for (floor, members) in FLOORS.iter().enumerate() {
+        floors.extend(members.iter().map(|member| (*member, floor)));
+    }
     let members: BTreeSet<&str> = metadata.workspace_packages().iter().map(|package| package.name.as_str()).collect();
-    assert_eq!(members, allowed.keys().copied().collect(), "a new member needs its line in EDGES");
+    assert_eq!(members, floors.keys().copied().collect(), "a new member needs its place in FLOORS");
+
     let mut wrong = Vec::new();
     for package in metadata.workspace_packages() {
-        let own = package.dependencies.iter().filter(|dependency| members.contains(dependency.name.as_str()));
-        for dependency in own.filter(|dependency| !allowed[package.name.as_str()].contains(&dependency.name.as_str())) {
-            wrong.push(format!("{} -> {}", package.name, dependency.name));
+        let own_floor = floors[package.name.as_str()];
+        for dependency in &package.dependencies {
+            if floors.get(dependency.name.as_str()).is_some_and(|floor| *floor >= own_floor) {
+                wrong.push(format!("{} -> {}", package.name, dependency.name));
+            }
         }
     }
-    assert!(wrong.is_empty(), "edges that are not allowed: {wrong:?}");
+    assert!(wrong.is_empty(), "dependencies that do not go down: {wrong:?}");
 }
 
 /// The names of a package and of all that is compiled for it.
@@ -188,19 +97,16 @@ fn closure<'a>(metadata: &'a Metadata, id: &PackageId) -> BTreeSet<&'a str> {
 }
 
 #[test]
-fn a_change_of_policy_recompiles_neither_the_model_nor_the_checkpoint_reader_nor_the_transport() {
+fn no_member_reaches_past_a_wall() {
     let metadata = metadata();
-    for stable in ["millrace-model", "millrace-checkpoint", "millrace-net"] {
-        let package = metadata.workspace_packages().into_iter().find(|package| package.name.as_str() == stable).unwrap();
-        assert!(!closure(&metadata, &package.id).contains("millrace-core"), "{stable}");
+    for (members, forbidden) in WALLS {
+        for member in *members {
+            let package = metadata.workspace_packages().into_iter().find(|package| package.name.as_str() == *member).unwrap();
+            let compiled = closure(&metadata, &package.id);
+            let reached = Vec::from_iter(forbidden.iter().filter(|name| compiled.contains(**name)));
+            assert!(reached.is_empty(), "{member} depends on {reached:?}");
+        }
     }
-}
-
-#[test]
-fn a_change_of_a_gateways_rule_recompiles_no_node() {
-    let metadata = metadata();
-    let node = metadata.workspace_packages().into_iter().find(|package| package.name.as_str() == "decode-node").unwrap();
-    assert!(!closure(&metadata, &node.id).contains("millrace-control"));
 }
 
 #[test]
@@ -277,7 +183,7 @@ fn the_storage_objects_of_a_node_do_not_name_it_or_a_later_one() {
     let layers = [("geometry", "Geometry"), ("stores", "Stores"), ("loads", "Loader"), ("serving", "FetchServer"), ("", "Node")];
     let files = sources();
     for (at, (module, _)) in layers.iter().enumerate().take(layers.len() - 1) {
-        let folder = Path::new("crates/core/src/node").join(module);
+        let folder = Path::new("crates/scheduler/src/node").join(module);
         let own = Vec::from_iter(files.iter().filter(|(path, _)| path.with_extension("").starts_with(&folder)));
         assert!(!own.is_empty(), "{module} has no file");
         for (path, text) in own {
@@ -293,11 +199,14 @@ fn the_storage_objects_of_a_node_do_not_name_it_or_a_later_one() {
 #[test]
 fn the_load_generators_library_uses_no_cluster_code() {
     let (library, planner) = (Path::new("crates/millload/src"), Path::new("crates/millload/src/planner"));
-    let crates =
-        ["checkpoint", "control", "core", "options", "simulator", "timing", "types"].map(|name| format!("millrace_{name}::"));
+    let crates = ["checkpoint", "cluster", "control", "options", "scheduler", "simulator", "timing", "types"]
+        .map(|name| format!("millrace_{name}::"));
     for (path, text) in sources().into_iter().filter(|(path, _)| path.starts_with(library) && !path.starts_with(planner)) {
-        assert!(!crates.iter().any(|name| text.contains(name)), "{}", path.display());
-        assert!(!text.contains("mod planner") || path.ends_with("main.rs"), "{}", path.display());
+        // `main.rs` is the program, which has the planner too.
+        if !path.ends_with("main.rs") {
+            assert!(!crates.iter().any(|name| text.contains(name)), "{}", path.display());
+            assert!(!text.contains("mod planner"), "{}", path.display());
+        }
     }
 }
 
@@ -340,7 +249,7 @@ const WALL_CLOCKS: &[(&str, &str)] = &[
     ("crates/net/src/pki.rs", "the validity of certificates"),
     ("crates/net/src/endpoint.rs", "the same"),
     ("crates/net/src/renew.rs", "the same"),
-    ("crates/net/src/telemetry/trace.rs", "the timestamps of spans"),
+    ("crates/telemetry/src/trace.rs", "the timestamps of spans"),
 ];
 
 #[test]
@@ -447,8 +356,8 @@ fn files_say_what_they_are_and_finish_what_they_begin() {
 fn code_that_the_compiler_does_not_check_is_in_the_kernels_in_c10d_and_where_memory_is_managed() {
     let allowed = [
         "crates/checkpoint/src/mapping.rs",
-        "crates/memory/src/allocator.rs",
-        "crates/memory/src/ring.rs",
+        "crates/host/src/allocator.rs",
+        "crates/net/src/ring.rs",
         "crates/api/src/listen/liveness.rs",
     ]
     .map(Path::new);

@@ -10,7 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use millrace_e2e::cluster::{Cluster, Member, Plan, gateway};
+use millrace_admin::members::Member;
+use millrace_e2e::cluster::{Cluster, Plan, gateway};
 use millrace_e2e::stream::{End, complete};
 use millrace_e2e::{WAIT_MAX, eventually, http, process, prompt, turns};
 use serde_json::{Value, json};

@@ -3,9 +3,7 @@
 //! A test that starts servers holds one of the [`millrace_e2e::turns`]. The harness's `Cluster` and `Parts` take a shared one themselves;
 //! a test that depends on timing calls `turns::alone` first.
 #![allow(clippy::unwrap_used, reason = "tests")]
-#![allow(deprecated, reason = "tests may use the wrappers in compat.rs")]
 
-mod compat;
 mod fixtures;
 mod layout;
 #[path = "../../../data/tiny.rs"]

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use millrace_core::message::Role;
 use millrace_e2e::asked::Asked;
 use millrace_e2e::cluster::{Cluster, Plan};
 use millrace_e2e::parts::{self, Parts, next, next_of, word};
@@ -10,6 +9,7 @@ use millrace_e2e::process;
 use millrace_e2e::relay::Way;
 use millrace_e2e::stream::Answer;
 use millrace_e2e::{TRIES_MAX, WAIT_MAX, in_slice, in_tries, prompt, tiny_model};
+use millrace_types::message::Role;
 use serde_json::{Value, json};
 
 use crate::fixtures::data;

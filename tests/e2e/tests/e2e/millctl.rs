@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Stdio;
 
-use coordinator::ctl::cluster_file::ClusterFile;
+use millctl::cluster_file::ClusterFile;
 use millrace_e2e::cluster::{Cluster, Plan, lives};
 use millrace_e2e::process::{self, Ended};
 use millrace_e2e::stream::{self, Answer, End, Events};

@@ -1,13 +1,11 @@
 //! `doctor` finds what the network drops before any request has, and finds nothing when it drops nothing.
 
-use millrace_core::message::Role;
 use millrace_e2e::launch::Launch;
 use millrace_e2e::parts::{Parts, Plan};
-use millrace_e2e::process::binary;
 use millrace_e2e::relay::{Way, Weather};
 use millrace_e2e::{WAIT_MAX, eventually, tiny_model};
+use millrace_types::message::Role;
 use serde_json::Value;
-use tokio::process::Command;
 
 fn plan() -> Plan {
     Plan { model: tiny_model(), checksum_us: Some((500, 0)), kv_blocks: 64, step_tokens: 512 }
@@ -43,18 +41,4 @@ async fn ci_doctor_names_the_nodes_and_the_port_before_any_traffic() {
 
     parts.relays.set(|weather| *weather = Weather::default());
     doctor_finds(&parts, &[]).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn nodes_of_an_older_protocol_are_not_probed_and_are_no_finding() {
-    let older_prefill = |program: &str| {
-        let mut command = Command::new(binary(program));
-        if program == "prefill-node" {
-            command.env("MILLRACE_PROTOCOL_MAX", "3");
-        }
-        command
-    };
-    let parts = Parts::start_with(&plan(), older_prefill).await.unwrap();
-    let probes = &doctor_finds(&parts, &[]).await["probes"];
-    assert!(probes["paths"] == 12 && probes["probed"].as_u64().unwrap() <= 2, "{probes}");
 }

@@ -130,7 +130,7 @@ async fn settings_reach_everybody(cluster: &Cluster) {
         eventually("every gateway knows", WAIT_MAX, async || refuses(at).await).await;
     }
     let status = cluster.rests().await;
-    let follower = status.members.iter().find(|member| member.role == "follower").unwrap();
+    let follower = status.members.iter().find(|member| member.role == millrace_admin::members::MemberRole::Follower).unwrap();
     assert!(process::signal("KILL", follower.pid.unwrap()));
     let back = eventually("it is back", WAIT_MAX, async || {
         let now = cluster.status().await?;

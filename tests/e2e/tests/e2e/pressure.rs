@@ -3,7 +3,8 @@
 #![allow(clippy::unwrap_used)]
 
 use futures_util::future::join_all;
-use millrace_e2e::cluster::{Cluster, Plan, Status};
+use millrace_admin::status::Status;
+use millrace_e2e::cluster::{Cluster, Plan};
 use millrace_e2e::stream::{Answer, End, complete};
 use millrace_e2e::{http, in_tries, prompt, tiny_model};
 use serde_json::{Value, json};

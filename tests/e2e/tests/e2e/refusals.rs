@@ -8,12 +8,12 @@ use std::net::{TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use millrace_core::message::Role;
 use millrace_e2e::cluster::{Cluster, Plan, lives};
 use millrace_e2e::launch::Launch;
 use millrace_e2e::process::{self, Ended};
 use millrace_e2e::testbed::{CLUSTER, Testbed, peers, program};
 use millrace_e2e::{WAIT_MAX, real_model, tiny_model};
+use millrace_types::message::Role;
 
 /// Certificates of a cluster that does not run, and room for spoiled models.
 struct Scratch(Testbed);

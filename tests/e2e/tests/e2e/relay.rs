@@ -4,9 +4,9 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use millrace_core::message::Role;
 use millrace_e2e::relay::{Listens, Relays, Way};
 use millrace_e2e::{WAIT_MAX, eventually, turns};
+use millrace_types::message::Role;
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, timeout};
 

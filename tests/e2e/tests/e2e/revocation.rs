@@ -10,7 +10,7 @@ const REFUSAL: &str = "the certificate of decode-2 is revoked";
 async fn stays_out(cluster: &Cluster) {
     eventually("every coordinator refuses it", WAIT_MAX, async || {
         let status = cluster.status().await?;
-        let refuses = status.members.iter().all(|member| member.refusals.iter().any(|refusal| refusal.reason == REFUSAL));
+        let refuses = status.members.iter().all(|member| member.health.refusals.iter().any(|refusal| refusal.reason == REFUSAL));
         if refuses && status.quorum { Ok(()) } else { Err(format!("{status:?}")) }
     })
     .await;

@@ -106,38 +106,23 @@ async fn contend(cluster: &Cluster, block_dir: &Path, n: usize, [running, urgent
     cluster.ctl("cluster status").await["nodes"][0]["preemptions"].take()
 }
 
-async fn cluster_version(cluster: &Cluster) -> Value {
-    cluster.ctl("cluster status --fresh").await["cluster_version"].take()
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn ci_priority_preempts_another_tenant_only_with_a_grant_which_outlives_a_restart() {
     let blocked = tempfile::tempdir().unwrap();
     let dir = blocked.path();
-    // Usage would raise the cluster version by itself.
-    let env = [("MILLRACE_CHECKSUM_BLOCK_DIR", dir.to_str().unwrap()), ("MILLRACE_PROTOCOL_MAX", "6")];
+    let env = [("MILLRACE_CHECKSUM_BLOCK_DIR", dir.to_str().unwrap())];
     let mut cluster = Cluster::start(Plan { kv_blocks: 32, ..plan(0, (0, 1), &env) }).await;
     assert_eq!(contend(&cluster, dir, 0, ["no key"; 2]).await, 1, "an open cluster");
     let (a, b) = (cluster.tenant("a").await, cluster.tenant("b").await);
     assert_eq!(cluster.ctl("tenants set a --priority-grant 0").await["priority_grant"], 0);
     assert_eq!(contend(&cluster, dir, 2, [&b, &a]).await, 1, "no grant");
     assert_eq!(contend(&cluster, dir, 4, [&a, &a]).await, 2, "its own request");
-    assert_eq!(cluster_version(&cluster).await, 3, "a rollback is still possible");
 
     assert_eq!(cluster.millctl(&["tenants", "set", "a", "--priority-grant", "1001"]).await.code, Some(2));
     assert_eq!(cluster.ctl("tenants set a --priority-grant 5").await["priority_grant"], 5);
     cluster.restart().await;
     assert_eq!(cluster.ctl("tenants show a").await["priority_grant"], 5);
-    assert_eq!(cluster_version(&cluster).await, 4);
     assert_eq!(contend(&cluster, dir, 6, [&b, &a]).await, 1, "a grant, on a restarted node");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_grant_is_refused_while_coordinators_speak_an_older_protocol() {
-    let cluster = Cluster::start(plan(0, (0, 1), &[("MILLRACE_PROTOCOL_MAX", "3")])).await;
-    let refused = cluster.millctl(&["tenants", "create", "a", "--priority-grant", "5"]).await;
-    assert!(refused.code == Some(6) && refused.stderr.contains("needs protocol version 4"), "{refused:?}");
-    assert_eq!(cluster.millctl(&["tenants", "show", "a"]).await.code, Some(5), "nothing was created");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -109,7 +109,7 @@ async fn pool_wire_and_storage_take_at_most_a_tenth_more_than_the_true_bytes() {
         let lasting = per_token("full") * 481u64.next_multiple_of(block_tokens);
         let optional = per_token("window") * number(&shown["window_kept_tokens"]) + per_token("state") * 2 * block_tokens;
         let allowed = (lasting + optional) * 11 / 10;
-        // The records of a short chain keep every state that the pool has, for earlier releases.
+        // The records of a short chain keep every state that the pool has.
         let allowed_shared = allowed + per_token("state") * 481;
         let (shared, size) = (tempfile::tempdir().unwrap(), allowed.to_string());
         let mut flags = vec!["--kv-disk-size", "16MiB", "--kv-shared", shared.path().to_str().unwrap(), "--kv-cache-size", &size];
@@ -223,18 +223,6 @@ async fn a_long_session_stores_its_newest_state_and_a_grid() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn only_a_peer_before_protocol_5_gets_every_recurrent_state() {
-    let (name, mut sent) = ("tiny-lfm2", Vec::new());
-    for protocol in ["4", "5"] {
-        let cluster = Cluster::start(Plan { env: vec![("MILLRACE_PROTOCOL_MAX".into(), protocol.into())], ..plan(name, 32) }).await;
-        let first = row(name, 200);
-        sent.push(check(&cluster, &first, "turns").await.timings["handover"]["bytes"].as_u64().unwrap());
-        assert_eq!(cached(&next_turn(&cluster, &first, 4).await), 192);
-    }
-    assert!(sent[1] < sent[0], "{sent:?}");
-}
-
 /// `tiny-gemma3-softcap` has a window of half a block.
 #[tokio::test(flavor = "multi_thread")]
 async fn answers_keep_their_ids_in_pools_that_whole_blocks_would_not_fit() {
@@ -278,16 +266,6 @@ async fn a_history_comes_back_from_a_peer_and_from_disk() {
         assert_eq!(ask(&cluster, &early, 8, "").await.ids, ask(&cluster, &early, 8, "fresh").await.ids);
         assert_eq!(ask(&cluster, &history, 8, "").await.ids, fetched.ids);
     }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_peer_of_protocol_2_gets_every_page() {
-    let name = "tiny-gemma3";
-    let cluster = Cluster::start(Plan { env: vec![("MILLRACE_PROTOCOL_MAX".into(), "2".into())], ..plan(name, 32) }).await;
-    let first = row(name, 200);
-    assert_eq!(moved_pages(&cluster, name, &first.prompt_ids).await, 13 * LAYERS);
-    check(&cluster, &first, "turns").await;
-    assert_eq!(cached(&next_turn(&cluster, &first, 12).await), 192);
 }
 
 /// The CUDA decoder, on the CPU: it sends and receives only windows.

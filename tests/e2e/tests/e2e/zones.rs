@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use millrace_core::message::Role;
 use millrace_e2e::cluster::{self, Cluster};
 use millrace_e2e::matrix::client::Client;
 use millrace_e2e::matrix::{Asked, Matrix};
 use millrace_e2e::parts::{Parts, Plan, next};
 use millrace_e2e::relay::{HANDOVER_WAYS, Way, Weather};
 use millrace_e2e::{WAIT_MAX, eventually, process, tiny_model};
+use millrace_types::message::Role;
 use serde_json::{Value, json};
 use tokio::process::Command;
 

@@ -4,11 +4,11 @@ use std::fs;
 use std::path::Path;
 
 use clap::Parser as _;
-use coordinator::ctl::cluster_file::{self, ClusterFile};
-use coordinator::ctl::config;
-use millrace_load::millload::client::sse::{Chunk, Events, Malformed};
-use millrace_load::millload::plan::Plan;
-use millrace_load::millload::workload::Workload;
+use millctl::cluster_file::{self, ClusterFile};
+use millctl::config;
+use millload::client::sse::{Chunk, Events, Malformed};
+use millload::plan::Plan;
+use millload::workload::Workload;
 
 use super::{BASE_BYTES, Parser, Target, mutate, same, times};
 use crate::json;

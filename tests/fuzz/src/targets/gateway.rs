@@ -8,17 +8,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Parser as _;
-use coordinator::config::{Args, Config};
+use coordinator::cli::Flags;
+use coordinator::config::ReplicaConfig;
 use coordinator::serve;
 use millrace_checkpoint::Checkpoint;
-use millrace_core::ids::{Epoch, NodeId};
-use millrace_core::layout::KvDtype;
-use millrace_core::message::{Hello, Join, Message, ModelIdentity, Role};
-use millrace_node::endpoint::{Endpoint, EndpointConfig, Target as Where};
-use millrace_node::frame::{Assembler, FrameKind, encode};
-use millrace_node::link::{Link, LinkReceiver};
-use millrace_node::pki::{Authority, Identity};
-use millrace_node::shutdown::Shutdown;
+use millrace_net::endpoint::{Endpoint, EndpointConfig, Target as Where};
+use millrace_net::frame::{Assembler, FrameKind, encode_frame};
+use millrace_net::link::{Link, LinkReceiver};
+use millrace_net::pki::{Authority, Identity};
+use millrace_net::shutdown::Shutdown;
+use millrace_types::ids::{Epoch, NodeId};
+use millrace_types::layout::KvDtype;
+use millrace_types::message::{Frame, Hello, Join, ModelIdentity, Role};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -64,7 +65,7 @@ pub(super) const QUERY: Target = Target {
 pub(super) const LINK: Target = Target {
     name: "link",
     what: "messages of a node that has joined, to a replica",
-    examples: || samples::messages().iter().map(|message| encode(message).expect("a valid message").to_vec()).collect(),
+    examples: || samples::frames().iter().map(|message| encode_frame(message).expect("a valid message").to_vec()).collect(),
     spoil: wire::frame,
     open: || {
         let mut live = Live::start();
@@ -111,9 +112,9 @@ struct Peer {
 
 impl Peer {
     /// Whatever comes next that is of interest.
-    async fn hear<T>(&mut self, what: &str, mut of: impl FnMut(Message) -> Option<T>) -> Result<T, String> {
+    async fn hear<T>(&mut self, what: &str, mut of: impl FnMut(Frame) -> Option<T>) -> Result<T, String> {
         let listen = async {
-            while let Some(message) = self.receiver.recv().await {
+            while let Some(message) = self.receiver.receive().await {
                 if let Some(found) = of(message) {
                     return Ok(found);
                 }
@@ -136,7 +137,7 @@ impl Live {
         let config = config(dir.path(), http, quic);
         let shutdown = Shutdown::new();
         runtime.spawn(async move {
-            if let Err(error) = serve::run(config, shutdown).await {
+            if let Err(error) = serve::serve(config, shutdown).await {
                 panic!("the replica stops: {error:#}");
             }
         });
@@ -185,9 +186,9 @@ impl Live {
         let (id, json) = (self.inputs, json.to_owned());
         let operator = self.operator.as_mut().ok_or("no link")?;
         self.runtime.block_on(async {
-            operator.link.send(&Message::Query { id, json }).map_err(|closed| closed.to_string())?;
+            operator.link.send_frame(&Frame::Query { id, json }).map_err(|closed| closed.to_string())?;
             let answer = |message| match message {
-                Message::Answer { id: of, result } if of == id => Some(result),
+                Frame::Answer { id: of, result } if of == id => Some(result),
                 _ => None,
             };
             operator.hear("an answer", answer).await
@@ -259,10 +260,10 @@ impl Live {
         let join =
             Join { model: served(self.dir.path()), instance: self.inputs.into(), ..samples::join("prefill-1", Role::Prefill) };
         let who = self.runtime.block_on(async {
-            node.link.send(&Message::Join(join)).map_err(|closed| closed.to_string())?;
+            node.link.send_frame(&Frame::Join(join)).map_err(|closed| closed.to_string())?;
             let outcome = |message| match message {
-                Message::Joined { node, epoch } => Some(Some((node, epoch))),
-                Message::JoinRefused { retry: true, .. } | Message::NotNow(_) => Some(None),
+                Frame::Joined { node, epoch } => Some(Some((node, epoch))),
+                Frame::JoinRefused { retry: true, .. } | Frame::NotNow(_) => Some(None),
                 _ => None,
             };
             node.hear("an answer to a join", outcome).await
@@ -275,17 +276,17 @@ impl Live {
         self.look()?;
         let mut assembler = Assembler::new(FrameKind::Message);
         let whole = assembler.feed(&mut Bytes::copy_from_slice(bytes)).unwrap_or(false);
-        let Some(mut message) = whole.then(|| assembler.take_message().ok()).flatten() else { return Ok(false) };
+        let Some(mut message) = whole.then(|| assembler.decode().ok()).flatten() else { return Ok(false) };
         self.join()?;
         let Some((node, who)) = &mut self.node else { return Ok(false) };
         if !self.inputs.is_multiple_of(8) {
             speak_as(*who, &mut message);
         }
         let allowed = message.may_send(Role::Prefill);
-        let _ = node.link.send(&message);
-        while let Ok(Some(answer)) = self.runtime.block_on(async { timeout(Duration::ZERO, node.receiver.recv()).await }) {
+        let _ = node.link.send_frame(&message);
+        while let Ok(Some(answer)) = self.runtime.block_on(async { timeout(Duration::ZERO, node.receiver.receive()).await }) {
             // It has left, or spoken for an incarnation that is over: another process takes its place.
-            if matches!(answer, Message::JoinRefused { retry: true, .. }) {
+            if matches!(answer, Frame::JoinRefused { retry: true, .. }) {
                 node.link.close("it must join again");
             }
         }
@@ -299,19 +300,19 @@ impl Live {
 }
 
 /// Makes a message name the incarnation that says it, where it names one: of others most has no effect.
-fn speak_as(who: (NodeId, Epoch), message: &mut Message) {
+fn speak_as(who: (NodeId, Epoch), message: &mut Frame) {
     let (node, epoch) = match message {
-        Message::Heartbeat { node, epoch, .. } | Message::Leave { node, epoch } | Message::Drain { node, epoch } => (node, epoch),
-        Message::Delta(delta) => (&mut delta.node, &mut delta.epoch),
-        Message::Snapshot(page) => (&mut page.node, &mut page.epoch),
-        Message::CacheDigest(digest) => (&mut digest.node, &mut digest.epoch),
-        Message::CacheReport(report) => (&mut report.node, &mut report.epoch),
+        Frame::Heartbeat { node, epoch, .. } | Frame::Leave { node, epoch } | Frame::Drain { node, epoch } => (node, epoch),
+        Frame::Delta(delta) => (&mut delta.node, &mut delta.epoch),
+        Frame::Snapshot(page) => (&mut page.node, &mut page.epoch),
+        Frame::CacheDigest(digest) => (&mut digest.node, &mut digest.epoch),
+        Frame::CacheReport(report) => (&mut report.node, &mut report.epoch),
         _ => return,
     };
     (*node, *epoch) = who;
 }
 
-fn config(dir: &Path, http: SocketAddr, quic: SocketAddr) -> Config {
+fn config(dir: &Path, http: SocketAddr, quic: SocketAddr) -> ReplicaConfig {
     let at = |name: &str| dir.join(name).display().to_string();
     let words = [
         ("--id", "1".to_owned()),
@@ -326,8 +327,8 @@ fn config(dir: &Path, http: SocketAddr, quic: SocketAddr) -> Config {
         ("--model-name", http::MODEL.into()),
     ];
     let line = words.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]);
-    let args = Args::try_parse_from(["coordinator".to_owned()].into_iter().chain(line)).expect("a valid command line");
-    Config::new(args).expect("a valid configuration")
+    let flags = Flags::try_parse_from(["coordinator".to_owned()].into_iter().chain(line)).expect("a valid command line");
+    ReplicaConfig::new(flags).expect("a valid configuration")
 }
 
 fn served(dir: &Path) -> ModelIdentity {

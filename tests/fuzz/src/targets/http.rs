@@ -2,12 +2,15 @@
 
 use std::fs;
 
-use coordinator::http::auth::authenticate;
-use coordinator::http::front::{Note, Order, Resume};
-use coordinator::http::request::{ChatBody, CompletionBody, Rules, Wanted};
-use coordinator::http::stop::StopFilter;
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
+use millrace_api::adapters::Api;
+use millrace_api::auth::authenticate;
+use millrace_api::fields::Object;
+use millrace_api::front::{Note, Order, Resume};
+use millrace_api::generation::Generation;
+use millrace_api::request::Rules;
+use millrace_api::stop::StopFilter;
 use millrace_checkpoint::Checkpoint;
 use serde_json::{Value, json};
 
@@ -24,10 +27,7 @@ pub(super) const CHAT: Target = Target {
     spoil: json::document,
     open: || {
         let checkpoint = checkpoint();
-        Box::new(move |bytes| match serde_json::from_slice::<ChatBody>(bytes) {
-            Ok(body) => wanted(&checkpoint, body.check(&rules(&checkpoint)).ok()),
-            Err(_) => Ok(false),
-        })
+        Box::new(move |bytes| accept(Api::Chat, &checkpoint, bytes))
     },
     // A value of JSON is 32 bytes in memory, two in the text, and there are two copies while it is read.
     memory_max: |len| (4 << 20) + 96 * len,
@@ -42,10 +42,7 @@ pub(super) const COMPLETION: Target = Target {
     spoil: json::document,
     open: || {
         let checkpoint = checkpoint();
-        Box::new(move |bytes| match serde_json::from_slice::<CompletionBody>(bytes) {
-            Ok(body) => wanted(&checkpoint, body.check(&rules(&checkpoint)).ok()),
-            Err(_) => Ok(false),
-        })
+        Box::new(move |bytes| accept(Api::Completions, &checkpoint, bytes))
     },
     memory_max: |len| (4 << 20) + 96 * len,
     caught: &[],
@@ -78,10 +75,10 @@ pub(super) const HEADERS: Target = Target {
         let cluster = samples::cluster();
         Box::new(move |bytes| {
             let Some(headers) = header_map(bytes) else { return Ok(false) };
-            let caller = authenticate(cluster.policy(), &headers);
+            let caller = authenticate(cluster.policy(), None, &headers);
             let order = Order::of(&headers);
             if let Ok(Some(order)) = &order {
-                let again = HeaderMap::from_iter([(coordinator::http::front::HEADER, order.value())]);
+                let again = HeaderMap::from_iter([(millrace_api::front::HEADER, order.value())]);
                 same("an order", &Order::of(&again).ok().flatten().as_ref(), &Some(order))?;
             }
             for line in String::from_utf8_lossy(bytes).lines() {
@@ -144,9 +141,12 @@ pub(super) fn completions() -> [Value; 4] {
     ]
 }
 
-/// What the code behind relies on.
-fn wanted(checkpoint: &Checkpoint, wanted: Option<Wanted>) -> Result<bool, String> {
-    let Some(Wanted { prompts, sampling, shape, cache_salt, .. }) = wanted else { return Ok(false) };
+/// Reads a body, and checks that an accepted one is within the bounds that the gateway relies on.
+fn accept(api: Api, checkpoint: &Checkpoint, bytes: &[u8]) -> Result<bool, String> {
+    let Ok(body) = serde_json::from_slice::<Object>(bytes) else { return Ok(false) };
+    let Ok((generation, _)) = api.accept(&rules(checkpoint).into(), &body) else { return Ok(false) };
+
+    let Generation { prompts, sampling, decoding, cache_salt, .. } = generation;
     let config = &checkpoint.config;
     let longest = prompts.iter().map(Vec::len).max().unwrap_or(0);
     let sound = !prompts.is_empty()
@@ -156,9 +156,9 @@ fn wanted(checkpoint: &Checkpoint, wanted: Option<Wanted>) -> Result<bool, Strin
         && longest + sampling.max_new as usize <= config.max_positions
         && (0.0..=2.0).contains(&sampling.temperature)
         && (0.0..=1.0).contains(&sampling.top_p)
-        && shape.stops.iter().all(|stop| !stop.is_empty())
-        && cache_salt.len() <= coordinator::dispatch::CACHE_SALT_BYTES_MAX;
-    if sound { Ok(true) } else { Err(format!("taken though it is out of bounds: {sampling:?}, {longest} tokens, {shape:?}")) }
+        && decoding.stops.iter().all(|stop| !stop.is_empty())
+        && cache_salt.len() <= millrace_control::types::CACHE_SALT_BYTES_MAX;
+    if sound { Ok(true) } else { Err(format!("taken though it is out of bounds: {sampling:?}, {longest} tokens, {decoding:?}")) }
 }
 
 /// The filter against the plain meaning: of all text so far, what is before the first stop string that is in it.

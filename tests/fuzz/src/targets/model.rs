@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use millrace_checkpoint::Checkpoint;
+use millrace_checkpoint::{Checkpoint, Special};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -220,7 +220,7 @@ fn open(bytes: &[u8], path: PathBuf, directory: Option<&Path>) -> Result<bool, S
     let Some(text) = &model.text else { return Ok(false) };
     let prompt = "the cat, the é\u{0}<|im_end|> 12\n\n\t😀";
     if let Ok(ids) = text.encode(prompt) {
-        let mut stream = text.decode_stream(&[]);
+        let mut stream = text.decode_stream_with(&[], Special::Skip);
         let pieces: String = ids.iter().filter_map(|id| stream.push(*id)).collect();
         drop((pieces, stream.flush()));
     }

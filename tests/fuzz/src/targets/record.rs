@@ -1,9 +1,9 @@
 //! KV records, which a disk may have damaged and any node may have written to shared storage.
 
-use millrace_core::identity::{Fingerprint, Owner};
-use millrace_core::ids::BlockHash;
-use millrace_core::tier::Key;
-use millrace_core::tier::record::Format;
+use millrace_scheduler::tier::Key;
+use millrace_scheduler::tier::record::Format;
+use millrace_types::identity::{Fingerprint, Owner};
+use millrace_types::ids::BlockHash;
 
 use super::{Target, mutate, times};
 

@@ -2,11 +2,11 @@
 
 use std::io::{self, ErrorKind};
 
-use millrace_core::identity::{Fingerprint, Owner};
-use millrace_core::ids::BlockHash;
-use millrace_core::tier::record::Format;
-use millrace_core::tier::{Key, run};
+use millrace_scheduler::tier::record::Format;
+use millrace_scheduler::tier::{Key, run};
 use millrace_storage::list_run;
+use millrace_types::identity::{Fingerprint, Owner};
+use millrace_types::ids::BlockHash;
 
 use super::{Target, mutate, times};
 

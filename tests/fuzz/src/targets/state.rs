@@ -2,11 +2,10 @@
 
 use std::fs;
 
-use coordinator::saved::{self, Head, Writer};
-use millrace_core::cluster::{self, Cluster, Command, Entry};
-use millrace_core::ids::{Epoch, NodeId};
-use millrace_core::message::Role;
-use millrace_core::version::Version;
+use millctl::saved::{self, Head, Writer};
+use millrace_cluster::cluster::{self, Answer, Cluster, Command, Entry, LoggedEntry};
+use millrace_types::ids::{Epoch, NodeId};
+use millrace_types::message::Role;
 
 use super::{Parser, Target, mutate, same, times};
 use crate::mutate::Random;
@@ -15,14 +14,10 @@ use crate::samples;
 pub(super) const COMMAND: Target = Target {
     name: "command",
     what: "a command, forwarded by any replica, and what it does to the state",
-    examples: || {
-        let cluster = samples::cluster_at(Version::MAX);
-        let entries = samples::entries().map(|entry| cluster.encode_entry(&entry).expect("the newest version has every kind"));
-        [samples::at_all_versions(&samples::commands(), Cluster::encode_command), entries.into()].concat()
-    },
+    examples: || samples::stored("entry"),
     spoil: mutate::bytes,
     open: || {
-        let base = samples::cluster_at(Version::MAX);
+        let base = samples::cluster();
         Box::new(move |bytes| command(&base, bytes))
     },
     // A copy of the state is made for each input.
@@ -34,12 +29,12 @@ pub(super) const COMMAND: Target = Target {
 pub(super) const ANSWER: Target = Target {
     name: "answer",
     what: "the answer to a forwarded command, from the leader",
-    examples: || samples::at_all_versions(&samples::answers(), Cluster::encode_answer),
+    examples: || samples::answers().iter().map(Answer::encode).collect(),
     spoil: mutate::bytes,
     open: || {
         Box::new(|bytes| {
             let Ok(answer) = cluster::decode_answer(bytes) else { return Ok(false) };
-            same("an answer", &cluster::decode_answer(&cluster::encode_answer(&answer)).ok(), &Some(answer))?;
+            same("an answer", &cluster::decode_answer(&answer.encode()).ok(), &Some(answer))?;
             Ok(true)
         })
     },
@@ -52,12 +47,8 @@ pub(super) const SNAPSHOT: Target = Target {
     name: "snapshot",
     what: "a whole state, from the leader of the term",
     examples: || {
-        vec![
-            samples::cluster().snapshot(),
-            samples::cluster_with_storage().snapshot(),
-            samples::cluster_with_settings().snapshot(),
-            Cluster::new().snapshot(),
-        ]
+        let states = [samples::cluster(), samples::cluster_with_storage(), samples::cluster_with_settings(), Cluster::new()];
+        states.iter().map(Cluster::snapshot).chain(samples::stored("snapshot")).collect()
     },
     spoil: mutate::bytes,
     open: || Box::new(snapshot),
@@ -78,13 +69,12 @@ pub(super) const SAVED: Target = Target {
 };
 
 fn command(base: &Cluster, bytes: &[u8]) -> Result<bool, String> {
-    let Ok(entry) = Entry::decode(bytes) else { return Ok(false) };
-    let encoded = base.encode_entry(&entry).map_err(|error| error.to_string())?;
-    same("an entry", &Entry::decode(&encoded).ok().as_ref(), &Some(&entry))?;
+    let Ok(logged) = LoggedEntry::decode(bytes) else { return Ok(false) };
+    same("an entry", &Entry::decode(&logged.entry.encode()).ok().as_ref(), &Some(&logged.entry))?;
     let mut state = base.clone();
-    let answer = state.apply_entry(base.applied() + 1, &entry);
+    let answer = state.apply_logged(base.applied() + 1, &logged);
     state.check();
-    same("an answer", &cluster::decode_answer(&cluster::encode_answer(&answer)).ok(), &Some(answer))?;
+    same("an answer", &cluster::decode_answer(&answer.encode()).ok(), &Some(answer))?;
     carries_on(state)?;
     Ok(true)
 }
@@ -97,7 +87,7 @@ fn carries_on(mut state: Cluster) -> Result<(), String> {
         Command::Renew { elapsed_us: 1, nodes: Vec::new() },
     ];
     for command in next {
-        state.apply(state.applied().saturating_add(1), &command);
+        state.apply_entry(state.applied().saturating_add(1), &command.clone().into());
         state.check();
     }
     let bytes = state.snapshot();

@@ -2,16 +2,17 @@
 //! busy a node says it is.
 
 use bytes::Bytes;
-use millrace_core::ids::{self, AttemptId, BlockHash, Epoch, Generation, NodeId, Slot, SlotRef};
-use millrace_core::message::{CellsHeader, Load, Role};
-use millrace_core::route::correct::Correction;
-use millrace_core::route::{Ask, CostModel, NodeView, Slo, View, cost, place};
-use millrace_core::transfer::gate::{Gate, Place};
-use millrace_core::transfer::recv::{Input, Receiver};
-use millrace_core::transfer::{Grid, Span};
-use millrace_core::version::Version;
-use millrace_node::frame::{Assembler, FrameKind, PREAMBLE_BYTES, encode_at, encode_cells_header, encode_frame};
-use millrace_node::pki::{Authority, Leaf, PeerIdentity};
+use millrace_control::route::correct::Correction;
+use millrace_control::route::{Ask, Candidate, CostModel, NodeView, Query};
+use millrace_net::frame::{Assembler, FrameKind, PREAMBLE_BYTES, encode_cells_header, encode_frame};
+use millrace_net::pki::{Authority, Leaf, PeerIdentity};
+use millrace_scheduler::transfer::Span;
+use millrace_scheduler::transfer::gate::{Gate, Place};
+use millrace_scheduler::transfer::recv::{Input, Receiver};
+use millrace_types::ids::{self, AttemptId, BlockHash, Epoch, Generation, NodeId, Slot, SlotRef};
+use millrace_types::message::{CellsHeader, Load, Role};
+use millrace_types::slo::Slo;
+use millrace_types::transfer::Grid;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
@@ -23,12 +24,8 @@ pub(super) const MESSAGE: Target = Target {
     name: "message",
     what: "a frame on a link, from any peer",
     examples: || {
-        let mut all = samples::at_all_versions(&samples::messages(), |at, message| {
-            encode_at(at.version(), message).expect("a valid message").to_vec()
-        });
-        let frames = [samples::frames(), samples::current_frames()].concat();
-        all.extend(frames.iter().map(|frame| encode_frame(Version::MAX, frame).expect("a valid frame").to_vec()));
-        all
+        let frames = samples::frames();
+        frames.iter().map(|frame| encode_frame(frame).expect("a valid frame").to_vec()).collect()
     },
     spoil: frame,
     open: || Box::new(message),
@@ -98,17 +95,12 @@ fn message(bytes: &[u8]) -> Result<bool, String> {
     for role in [Role::Coordinator, Role::Prefill, Role::Decode, Role::Admin] {
         let _ = message.may_send(role);
     }
-    for version in Version::MAX.and_older() {
-        let (carried, needed) = (encode_frame(version, &message).is_ok(), message.min_version());
-        super::same("whether a version carries a frame", &carried, &(needed <= version))?;
-    }
     let _ = message.refusal();
     // Compared as bytes: a number that is none differs from itself.
-    let frame =
-        encode_frame(Version::MAX, &message).map_err(|error| format!("a message that was taken cannot be sent: {error}"))?;
+    let frame = encode_frame(&message).map_err(|error| format!("a message that was taken cannot be sent: {error}"))?;
     let again = assemble(FrameKind::Message, &frame).and_then(|mut assembler| assembler.decode().ok());
     let again = again.ok_or("a message that was sent is not taken")?;
-    super::same("a message", &encode_frame(Version::MAX, &again).ok(), &Some(frame))?;
+    super::same("a message", &encode_frame(&again).ok(), &Some(frame))?;
     Ok(true)
 }
 
@@ -185,15 +177,15 @@ const LOADS_BYTES: usize = 8 * (NODES * NODE_WORDS + 6);
 fn loads(bytes: &[u8]) -> Result<bool, String> {
     let mut words = bytes.chunks(8).map(|chunk| chunk.iter().rev().fold(0u64, |word, byte| word << 8 | u64::from(*byte)));
     let mut word = || words.next().unwrap_or(0);
-    let nodes: Vec<NodeView> = (1..=NODES as u32).map(|number| node(number, [(); NODE_WORDS].map(|()| word()))).collect();
+    let nodes: Vec<_> = (1..=NODES as u32).map(|number| Candidate::new(node(number, [(); NODE_WORDS].map(|()| word())))).collect();
     let (tokens, max_new, layers) = (word() as u32, word() as u32, word() as u16);
     let slo = Some(Slo { ttft_us: word(), tpot_us: word() }).filter(|slo| slo.ttft_us % 3 != 0);
     let (block_tokens, block_bytes, exclude, seed) = (16, word(), [NodeId(1)], tokens.into());
     let ask = Ask { tokens, max_new, block_tokens, block_bytes, layers, seed, exclude: &exclude, slo, hot: None, copying: &[] };
-    let view = View { nodes: &nodes, costs: CostModel::default() };
-    let placed = place(&view, &ask);
+    let query = Query::new(&nodes, CostModel::default(), ask);
+    let placed = query.place();
     if let Ok(decision) = &placed {
-        let again = cost(&view, &ask, decision.prefill, decision.decode).ok_or("a plan with a node that there is not")?;
+        let again = query.cost(decision.prefill, decision.decode).ok_or("a plan with a node that there is not")?;
         if !decision.exclusion_ignored {
             super::same("the cost of a plan", &again, &decision.cost)?;
         }

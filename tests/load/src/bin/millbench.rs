@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anstream::println;
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, ValueEnum};
-use millrace_load::millload::network;
+use millload::network;
 use millrace_load::report::{HEAD, Row};
 use millrace_load::{beside, engine, events, exposed, faults, handover, index, machine, raft, route, tiers, wire};
 

@@ -7,15 +7,14 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use millload::client::body::Writer;
+use millload::client::pool::{IDLE_MAX, Pool};
+use millload::client::{Answer, Listening, completions, exchange};
+use millload::record::{Outcome, Record};
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-
-use crate::millload::client::body::Writer;
-use crate::millload::client::pool::{IDLE_MAX, Pool};
-use crate::millload::client::{Answer, Listening, completions, exchange};
-use crate::millload::record::{Outcome, Record};
 
 /// Beginnings, and prompts that share each.
 const GROUPS: u32 = 4;

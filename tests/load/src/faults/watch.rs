@@ -5,9 +5,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use coordinator::ctl::ask::Asker;
-use coordinator::ctl::cluster_file::ClusterFile;
-use serde_json::json;
+use millctl::ask::Asker;
+use millctl::cluster_file::ClusterFile;
+use millrace_admin::Request;
+use millrace_admin::members::Member;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -111,10 +112,10 @@ fn agreed(said: &[&Said]) -> Option<Leader> {
 
 async fn ask(mut asker: Asker, id: u64, said: watch::Sender<BTreeMap<u64, Said>>) {
     loop {
-        match timeout(ANSWER_WAIT_MAX, asker.ask(&json!({"q": "member"}))).await {
+        match timeout(ANSWER_WAIT_MAX, asker.ask::<Member>(&Request::Member)).await {
             Ok(Ok(member)) => {
-                let term = member["term"].as_u64().unwrap_or_default();
-                let (now, leader) = (Instant::now(), member["leader"].as_u64());
+                let term = member.term.unwrap_or_default();
+                let (now, leader) = (Instant::now(), member.health.leader);
                 said.send_modify(|said| {
                     let same = said.get(&id).filter(|former| (former.term, former.leader) == (term, leader));
                     let since = same.map_or(now, |former| former.since);

@@ -12,11 +12,11 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Instant;
 
 use anyhow::{Result, bail, ensure};
-use millrace_core::identity::cell_digest;
-use millrace_core::ids::BlockHash;
 use millrace_kernels::KvSlab;
-use millrace_node::endpoint::{Endpoint, EndpointConfig};
-use millrace_node::pki::Identity;
+use millrace_net::endpoint::{Endpoint, EndpointConfig};
+use millrace_net::pki::Identity;
+use millrace_types::identity::cell_digest;
+use millrace_types::ids::BlockHash;
 use serde::{Deserialize, Serialize};
 
 use super::{ours, quic, tcp};

@@ -6,14 +6,14 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use millrace_core::ids::{AttemptId, Epoch, Generation, NodeId};
-use millrace_core::message::{CellsHeader, Frame, Hello, Message, Role};
-use millrace_core::transfer::SPAN_BYTES_MAX;
 use millrace_kernels::slab::SharedCell;
-use millrace_node::cells::CellsReader;
-use millrace_node::endpoint::{Endpoint, Target};
-use millrace_node::lane::{Arriving, Lane};
-use millrace_node::link::{Link, LinkReceiver};
+use millrace_net::cells::CellsReader;
+use millrace_net::endpoint::{Endpoint, Target};
+use millrace_net::lane::{Arriving, Lane};
+use millrace_net::link::{Link, LinkReceiver};
+use millrace_scheduler::transfer::SPAN_BYTES_MAX;
+use millrace_types::ids::{AttemptId, Epoch, Generation, NodeId};
+use millrace_types::message::{CellsHeader, Frame, Hello, Role};
 use tokio::runtime::Runtime;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
@@ -23,7 +23,7 @@ use super::end::{Bench, RoundFn};
 pub(super) struct Dialed {
     pub(super) runtime: Runtime,
     pub(super) link: Link,
-    pub(super) messages: mpsc::UnboundedReceiver<Message>,
+    pub(super) messages: mpsc::UnboundedReceiver<Frame>,
     _endpoint: Endpoint,
 }
 
@@ -42,9 +42,9 @@ impl Dialed {
     }
 
     /// Waits until the receiver has placed everything.
-    pub(super) async fn received(messages: &mut mpsc::UnboundedReceiver<Message>) -> Result<()> {
+    pub(super) async fn received(messages: &mut mpsc::UnboundedReceiver<Frame>) -> Result<()> {
         let last = messages.recv().await;
-        ensure!(matches!(last, Some(Message::Received { .. })), "the receiver said {last:?}");
+        ensure!(matches!(last, Some(Frame::Received { .. })), "the receiver said {last:?}");
         Ok(())
     }
 }
@@ -71,7 +71,7 @@ impl Accepted {
     }
 
     pub(super) fn say_received(&self) -> Result<()> {
-        Ok(self.link.send_frame(&Message::Received { attempt: AttemptId::default() }.into())?)
+        Ok(self.link.send_frame(&Frame::Received { attempt: AttemptId::default() })?)
     }
 }
 
@@ -84,8 +84,8 @@ pub(super) fn sender(bench: &Arc<Bench>, addr: SocketAddr) -> Result<RoundFn> {
 }
 
 /// A link is read all the time, as nodes do.
-async fn hear(mut receiver: LinkReceiver, heard: mpsc::UnboundedSender<Message>) {
-    while let Some(Frame::Message(message)) = receiver.receive().await {
+async fn hear(mut receiver: LinkReceiver, heard: mpsc::UnboundedSender<Frame>) {
+    while let Some(message) = receiver.receive().await {
         let _ = heard.send(message);
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use millrace_node::lane::Lane;
+use millrace_net::lane::Lane;
 use quinn::RecvStream;
 
 use super::end::{Bench, RoundFn};

@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 
 use anyhow::Result;
-use millrace_node::pki::{ALPN, TLS_NAME};
+use millrace_net::pki::{ALPN, TLS_NAME};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConnection, ServerConnection, StreamOwned};
 

@@ -6,15 +6,13 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use millrace_core::message::Role;
+use millload::network;
+use millrace_net::lane::UNFRAGMENTED_DATAGRAM_MAX;
+use millrace_types::message::Role;
 
 use super::end::{ADDRESS_VARIABLE, CONNECTIONS_VARIABLE, Kind, Setup};
 use super::{CELL_BYTES, End, JUMBO, Pair, certificates, end_command};
-use crate::millload::network;
 use crate::report::Row;
-
-/// Caps a node at the protocol that has no fragments.
-const PROTOCOL_2: (&str, &str) = ("MILLRACE_PROTOCOL_MAX", "2");
 
 /// A veth pair: the sender's address ends in 1, the receiver's in 2.
 struct Veth {
@@ -37,7 +35,7 @@ pub fn measure(runs: usize, mib: usize, out: &dyn Fn(Row)) -> Result<()> {
     let start = |name, veth, kind, variables: &[_]| far.pair(dir.path(), name, veth, (Setup { kind, ..ours }, variables));
     let mut pairs = [
         start("ours", &ETHERNET, Kind::Ours, &[])?,
-        start("ours, no fragments", &ETHERNET, Kind::Ours, &[PROTOCOL_2])?,
+        far.pair(dir.path(), "ours, no fragments", &ETHERNET, (Setup { datagram_max: UNFRAGMENTED_DATAGRAM_MAX, ..ours }, &[]))?,
         start("TLS over TCP", &ETHERNET, Kind::Tls, &[])?,
         start("ours, 2 connections", &ETHERNET, Kind::Ours, &[(CONNECTIONS_VARIABLE, "2")])?,
         start("ours, 4 connections", &ETHERNET, Kind::Ours, &[(CONNECTIONS_VARIABLE, "4")])?,

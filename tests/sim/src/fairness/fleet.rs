@@ -4,26 +4,26 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use millrace_cluster::cluster::{Command, Entry, PolicyCommand, TenantSetting};
 use millrace_control::SharedCluster;
 use millrace_control::decisions::Decisions;
 use millrace_control::drive::InMemory;
+use millrace_control::failure::FailureReason;
 use millrace_control::gateway::Gateway;
 use millrace_control::models::Models;
 use millrace_control::queue::WaitReason;
 use millrace_control::routing::Routing;
-use millrace_control::settings::{self, SESSION_WAIT_MAX};
-use millrace_control::types::{DEFAULT_TENANT, FailureKind, Output, RequestSpec, SESSIONS_FULL_PREFIX};
-use millrace_core::batch::BatchConfig;
-use millrace_core::cluster::{Command, Entry, PolicyCommand, TenantSetting};
-use millrace_core::engine::{SampledToken, StepInput, StepOutput};
-use millrace_core::identity::TenantKey;
-use millrace_core::ids::{ReplicaId, RequestId, Time, TokenId};
-use millrace_core::layout::{KvDtype, KvLayout, KvParts};
-use millrace_core::message::{Frame, Join, ModelIdentity, Role};
-use millrace_core::node::{LinkNo, Node, NodeInput, NodeOutput, NodeSetup, RoleSetup};
-use millrace_core::sampling::Sampling;
-use millrace_core::tier::TierConfig;
-use millrace_core::version::Version;
+use millrace_control::types::{DEFAULT_TENANT, FailureKind, Output, RequestSpec};
+use millrace_scheduler::batch::BatchConfig;
+use millrace_scheduler::node::{Node, NodeInput, NodeOutput, NodeSetup, RoleSetup};
+use millrace_scheduler::tier::TierConfig;
+use millrace_types::engine::{SampledToken, StepInput, StepOutput};
+use millrace_types::identity::TenantKey;
+use millrace_types::ids::LinkNo;
+use millrace_types::ids::{ReplicaId, RequestId, Time, TokenId};
+use millrace_types::layout::{KvDtype, KvLayout, KvParts};
+use millrace_types::message::{Frame, Join, ModelIdentity, Role};
+use millrace_types::sampling::Sampling;
 
 use crate::random::Random;
 
@@ -195,7 +195,8 @@ impl Fleet {
     }
 
     pub(super) fn limit_session_wait(&self, wait_max_ms: u64) {
-        self.gateways[0].machine.commit(&settings::entry(&[(&SESSION_WAIT_MAX, wait_max_ms)]));
+        let set = vec![("sessions.wait_max_ms".into(), Some(wait_max_ms))];
+        self.gateways[0].machine.commit(&Entry::Command(Command::Policy(PolicyCommand::SetConfig { if_version: None, set })));
     }
 
     /// A wait must gain something. It does not while most nodes are idle, or while half of the pools' blocks would stay free with every
@@ -298,7 +299,7 @@ impl Fleet {
         setup.zone = format!("zone-{node}");
         self.hosts.push(Host { machine: Node::from_setup(setup), turn: None, was_busy: self.now });
         for gateway in 0..self.gateways.len() {
-            self.coordinate(gateway, |machine, now| machine.connect(now, LinkNo(node as u64), &join, Version::MAX));
+            self.coordinate(gateway, |machine, now| machine.connect(now, LinkNo(node as u64), &join));
             let details = Frame::NodeDetails(self.hosts[node].machine.details());
             self.schedule(0, Event::ToGateway { gateway, node, frame: details });
             self.schedule(0, Event::ToNode(node, NodeInput::UplinkUp(ReplicaId(gateway as u64 + 1), LinkNo(gateway as u64))));
@@ -415,7 +416,7 @@ impl Fleet {
         let mut refusal = None;
         self.coordinate(gateway, |machine, now| refusal = machine.submit(now, id, spec).err());
         if let Some(error) = refusal {
-            self.deliver(id, Output::Failed { kind: FailureKind::NoCapacity, detail: error.to_string() });
+            self.deliver(id, Output::Failed { kind: FailureKind::NoCapacity, reason: None, detail: error.to_string() });
         }
     }
 
@@ -428,7 +429,7 @@ impl Fleet {
             Output::Token { .. } => return record.tokens.push(self.now),
             Output::Finished { .. } => record.ended = Some(self.now),
             Output::Failed { kind: FailureKind::SlowClient, .. } => {}
-            Output::Failed { detail, .. } if detail.starts_with(SESSIONS_FULL_PREFIX) => {
+            Output::Failed { reason: Some(FailureReason::SessionsFull), .. } => {
                 record.is_refused = true;
                 record.held_until = Some(self.now);
                 self.clients[record.client].1.turn = 0;

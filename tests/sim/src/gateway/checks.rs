@@ -6,9 +6,9 @@ use millrace_control::drive::{Cause, Observer};
 use millrace_control::place::Placement;
 use millrace_control::request::RequestState;
 use millrace_control::types::NodeEvent;
-use millrace_core::ids::{AttemptId, NodeId};
-use millrace_core::message::{FailKind, Role};
-use millrace_core::sampling::mix;
+use millrace_types::ids::{AttemptId, NodeId};
+use millrace_types::message::{FailKind, Role};
+use millrace_types::sampling::mix;
 
 use super::{Desk, Gateway};
 use crate::event::Client;

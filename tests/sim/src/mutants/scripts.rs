@@ -1,29 +1,22 @@
 //! Scripted history worlds for the planted bugs that few random ones show. Those here assert nothing themselves: the world's checks must.
 
-use millrace_core::planted::{Bug, TierBug};
-use millrace_core::route::policy::Policy;
+use millrace_control::route::policy::Policy;
+use millrace_types::planted::Bug;
 
 use super::Mutant;
 use crate::tiers::histories::{Ask, DECODE_1, PREFILL, Script, Setup, Trouble, drains};
 
 /// The world that shows a bug, if it is a scripted one.
 pub(super) const fn of(bug: Mutant) -> Option<fn(u64)> {
-    match bug {
-        Mutant::Cluster(Bug::PreemptSent) => Some(outgrow_the_pool_during_a_transfer),
-        Mutant::Tier(bug) => of_tier_bug(bug),
-        _ => None,
-    }
-}
-
-const fn of_tier_bug(bug: TierBug) -> Option<fn(u64)> {
-    match bug {
-        TierBug::UnwrittenEvicted => Some(evict_an_unwritten_history),
-        TierBug::LostHistoryCalledNew => Some(evict_without_storage),
-        TierBug::LostNodePassedOver => Some(kill_a_holder),
-        TierBug::PausedHistoryDropped => Some(drains::roll_during_a_pause),
-        TierBug::DrainEndsAtSilence => Some(drains::drain_past_a_silent_successor),
-        TierBug::DiskHistoryDropped => Some(drains::drain_after_a_restart),
-        TierBug::RestartNotAwaited => Some(drains::lose_power),
+    match bug.1 {
+        Bug::PreemptSent => Some(outgrow_the_pool_during_a_transfer),
+        Bug::UnwrittenEvicted => Some(evict_an_unwritten_history),
+        Bug::LostHistoryCalledNew => Some(evict_without_storage),
+        Bug::LostNodePassedOver => Some(kill_a_holder),
+        Bug::PausedHistoryDropped => Some(drains::roll_during_a_pause),
+        Bug::DrainEndsAtSilence => Some(drains::drain_past_a_silent_successor),
+        Bug::DiskHistoryDropped => Some(drains::drain_after_a_restart),
+        Bug::RestartNotAwaited => Some(drains::lose_power),
         _ => None,
     }
 }

@@ -1,13 +1,13 @@
 //! What happens in a node beside its drive loop: the engine's thread computes, the tasks of arriving streams place cells.
 
-use millrace_core::engine::StepOutput;
-use millrace_core::ids::{AttemptId, Generation};
-use millrace_core::transfer::Span;
-use millrace_core::transfer::gate::Place;
+use millrace_scheduler::transfer::Span;
+use millrace_scheduler::transfer::gate::Place;
+use millrace_types::engine::StepOutput;
+use millrace_types::ids::{AttemptId, Generation};
 
 use super::{Node, Waiting};
-use crate::event::LinkNo;
 use crate::memory;
+use millrace_types::ids::LinkNo;
 
 /// A cell on its way.
 #[derive(Clone, Debug)]

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use millrace_core::ids::{AttemptId, Slot};
-use millrace_core::node::NodeOutput;
-use millrace_core::tier::Job;
-use millrace_core::tier::run::BatchRead;
-use millrace_core::transfer::Cells;
+use millrace_scheduler::node::NodeOutput;
+use millrace_scheduler::tier::Job;
+use millrace_scheduler::tier::run::BatchRead;
+use millrace_scheduler::transfer::Cells;
+use millrace_types::ids::{AttemptId, Slot};
 
 #[derive(Default)]
 pub struct DirectReads {

@@ -4,10 +4,10 @@
 
 use std::collections::BTreeMap;
 
-use millrace_core::adapter_copies::{Fetch, Fetched, Keeper, is_removed};
-use millrace_core::cluster::{AdapterChange, Entry, RegisteredAdapter};
-use millrace_core::ids::Time;
-use millrace_core::message::{Adapter, AdapterDigest, Frame};
+use millrace_adapters::keeper::{Fetch, Fetched, Keeper, is_removed};
+use millrace_cluster::cluster::{AdapterChange, Entry, RegisteredAdapter};
+use millrace_types::ids::Time;
+use millrace_types::message::{Adapter, AdapterDigest, Frame};
 
 use super::rollout::Rollout;
 use super::scenarios::small;
@@ -33,14 +33,13 @@ impl Copies {
     pub fn hear(&mut self, now: Time, frame: &Frame) {
         match frame {
             Frame::AdapterList(list) => self.keeper.on_list(now, list.clone()),
-            Frame::AdaptersRemovedAt(digests, index) => {
+            Frame::AdaptersRemoved(digests, index) => {
                 for digest in digests {
                     if self.keeper.on_removed(digest, *index) {
                         self.remove(digest, *index);
                     }
                 }
             }
-            Frame::AdaptersRemoved(_) => panic!("I33: a removal lacks its log index"),
             _ => {}
         }
     }

@@ -12,12 +12,13 @@ use millrace_control::freshness::{Freshness, Standing};
 use millrace_control::stall::TICK_INTERVAL;
 use millrace_control::standby::Availability;
 use millrace_control::types::{FailureKind, Output, RequestSpec};
-use millrace_core::ids::{RequestId, Time};
-use millrace_core::message::Frame;
 use millrace_log::ProposeError;
+use millrace_types::ids::{RequestId, Time};
+use millrace_types::message::Frame;
 
-use crate::event::{Act, LinkNo};
+use crate::event::Act;
 use crate::replica::Replica;
+use millrace_types::ids::LinkNo;
 
 type Question = Pin<Box<dyn Future<Output = Result<u64, ProposeError>>>>;
 

@@ -1,10 +1,11 @@
 //! A node's pod: the real node without storage or peers, and an engine that takes one step of the world for each of its own.
 
-use millrace_core::batch::BatchConfig;
-use millrace_core::engine::{SampledToken, StepOutput};
-use millrace_core::ids::Time;
-use millrace_core::message::{Frame, Hello, Join, ModelIdentity, NodeDetails, Role};
-use millrace_core::node::{LinkNo, Node, NodeInput, NodeOutput, NodeSetup};
+use millrace_scheduler::batch::BatchConfig;
+use millrace_scheduler::node::{Node, NodeInput, NodeOutput, NodeSetup};
+use millrace_types::engine::{SampledToken, StepOutput};
+use millrace_types::ids::LinkNo;
+use millrace_types::ids::Time;
+use millrace_types::message::{Frame, Hello, Join, ModelIdentity, NodeDetails, Role};
 
 use super::adapters::Copies;
 use super::{CONFIG, STEP_US, rollout_name};
@@ -66,10 +67,8 @@ impl Pod {
         let model = Some(ModelIdentity { weights: CONFIG, ..self.join.model.clone() });
         let hello = Hello { cluster: "sim".into(), name: self.join.name.clone(), instance: self.join.instance, node, epoch, model };
         let mut details = self.machine.details();
-        details.takes_standby = true;
         details.rollout = rollout_name(self.weights());
         details.copies_adapters = true;
-        details.shares_adapters = true;
         details.missing_adapters = self.copies.keeper.missing();
         (hello, details)
     }

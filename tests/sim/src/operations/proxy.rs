@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use millrace_control::failover::{Failover, Keep, Move, Verdict, Waiter};
 use millrace_control::types::RequestSpec;
-use millrace_core::ids::RequestId;
+use millrace_types::ids::RequestId;
 
 use super::coordinator::{Answer, Order};
 

@@ -1,7 +1,7 @@
 //! A Helm upgrade. The chart's StatefulSet of coordinators and its Deployment for each role roll at once, each paced by readiness alone.
 
-use millrace_core::ids::Time;
-use millrace_core::message::Role;
+use millrace_types::ids::Time;
+use millrace_types::message::Role;
 
 use super::pod::Pod;
 use super::{MAIN, SECOND_US, VOTERS, World};

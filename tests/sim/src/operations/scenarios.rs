@@ -9,12 +9,12 @@ use std::future::Future;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
+use millrace_cluster::cluster::weights::Choice;
+use millrace_cluster::cluster::{Command, Entry, NodeState};
 use millrace_control::failover::State;
 use millrace_control::leases::HEARING_WAIT_MAX;
-use millrace_core::cluster::{Command, Entry, NodeState};
-use millrace_core::message::Role;
-use millrace_core::version::Version;
 use millrace_log::Change;
+use millrace_types::message::Role;
 
 use super::rollout::Rollout;
 use super::{Host, MAIN, NEW, OLD, SECOND_US, STEP_US, Shape, VOTERS, WRONG, World};
@@ -62,8 +62,9 @@ pub(super) const fn small(seed: u64) -> Shape {
 }
 
 impl World {
-    fn cluster_version(&self) -> Version {
-        self.coordinators().map(|process| process.replica.cluster().version()).max().expect("a coordinator runs")
+    /// The weights that the log has chosen, as each coordinator has applied it.
+    fn chosen_weights(&self) -> Vec<Vec<Choice>> {
+        self.coordinators().map(|process| process.replica.cluster().weights_choices().to_vec()).collect()
     }
 
     pub(super) fn ready_pods(&self, weights: u8) -> usize {
@@ -149,7 +150,7 @@ pub fn pool_without_a_gpu(seed: u64) {
 /// The new pods have weights that no coordinator was given. Later the old pods die.
 pub fn wrong_weights(seed: u64) {
     let mut world = World::new(seed, chart(seed));
-    let version = world.cluster_version();
+    let chosen = world.chosen_weights();
     let mut rollout = Rollout::new(&world, OLD, WRONG, Some(2 * SECOND_US));
     world.run_with(20.0, |world| {
         rollout.step(world);
@@ -165,7 +166,7 @@ pub fn wrong_weights(seed: u64) {
         assert!(is_right, "I27: readiness does not follow the models that can be served");
     });
     assert!(world.failures > 0 && world.served_by == OLD, "I27: wrong weights serve");
-    assert_eq!(world.cluster_version(), version, "I27: wrong weights have changed the log");
+    assert_eq!(world.chosen_weights(), chosen, "I27: wrong weights have changed the log");
 }
 
 /// Coordinators without weights, as the chart starts them or without a `--rollout`.

@@ -2,9 +2,9 @@
 //!
 //! - I34: the log counts what gateways have saved exactly once.
 
+use millrace_cluster::cluster::Entry;
+use millrace_cluster::cluster::usage::{Account, Amounts, Quantity, Report};
 use millrace_control::usage::Outbox;
-use millrace_core::cluster::Entry;
-use millrace_core::cluster::usage::{Account, Amounts, Quantity, Report};
 
 use super::scenarios::small;
 use super::{SECOND_US, VOTERS, World};

@@ -1,16 +1,17 @@
 //! KV spans on streams of their own: a header, then the cells, under QUIC's flow control. The receiver checks each cell as it comes.
 
 use bytes::Bytes;
-use millrace_core::message::CellsHeader;
-use millrace_core::transfer::Span;
+use millrace_scheduler::transfer::Span;
+use millrace_types::message::CellsHeader;
 use quinn_proto::{Dir, StreamId, WriteError};
 use rkyv::rancor;
 use rkyv::util::AlignedVec;
 
 use super::CODE;
-use crate::event::{Host, LinkNo, StreamNo};
+use crate::event::{Host, StreamNo};
 use crate::node::Cell;
 use crate::world::World;
+use millrace_types::ids::LinkNo;
 
 /// Bytes before a frame's archive: its length.
 const HEAD_BYTES: usize = 4;

@@ -3,18 +3,18 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use millrace_core::ids::Time;
-use millrace_core::message::{Frame, Hello, Message};
-use millrace_core::version::Version;
 use millrace_net::frame::{Assembler, FrameKind};
+use millrace_types::ids::Time;
+use millrace_types::message::{Frame, Hello};
 use quinn_proto::{Connection, Dir, Event as Told, ReadError, StreamEvent, StreamId, WriteError};
 
 use super::CODE;
 use super::cells::{Incoming, Outgoing};
-use crate::event::{Host, Life, LinkNo, Said, StreamNo};
+use crate::event::{Host, Life, Said, StreamNo};
 use crate::plan::REPLICAS;
 use crate::wire;
 use crate::world::World;
+use millrace_types::ids::LinkNo;
 
 /// Control goes before any KV stream of the same connection.
 const CONTROL_PRIORITY: i32 = i32::MAX;
@@ -56,8 +56,8 @@ impl Conn {
         }
     }
 
-    fn say(&mut self, version: Version, frame: &Frame) {
-        self.out.extend(wire::encode(version, frame));
+    fn say(&mut self, frame: &Frame) {
+        self.out.push_back(wire::encode(frame));
         self.write_control();
     }
 
@@ -109,10 +109,10 @@ impl Conn {
 
 impl World {
     /// Puts a message on a link, if it is there.
-    pub(crate) fn quic_say(&mut self, link: LinkNo, version: Version, frame: &Frame) {
+    pub(crate) fn quic_say(&mut self, link: LinkNo, frame: &Frame) {
         let Some(&(host, no)) = self.quic().links.get(&link) else { return };
         if let Some(conn) = self.quic().conn(host, no).filter(|conn| !conn.over) {
-            conn.say(version, frame);
+            conn.say(frame);
             self.quic_drive(host, no);
         }
     }
@@ -164,7 +164,7 @@ impl World {
         let id = conn.quic.streams().open(Dir::Bi).expect("the peer allows one two-way stream");
         let _ = conn.quic.send_stream(id).set_priority(CONTROL_PRIORITY);
         conn.control = Some(id);
-        conn.say(Version::MIN, &Message::Hello(hello).into());
+        conn.say(&Frame::Hello(hello));
     }
 
     /// Bytes have come on the control stream.
@@ -182,7 +182,7 @@ impl World {
         let Some(conn) = self.quic().conn(host, no) else { return };
         let (link, first) = (conn.link, conn.greeted.is_none());
         match message {
-            Frame::Message(Message::Hello(hello)) if first => self.quic_greeted(end, no, hello),
+            Frame::Hello(hello) if first => self.quic_greeted(end, no, hello),
             message => {
                 let said = Said(Box::new(message));
                 self.note(&(link, &said));
@@ -198,7 +198,7 @@ impl World {
         conn.greeted = Some(peer);
         let (link, dialled) = (conn.link, conn.dialled.is_some());
         if !dialled {
-            conn.say(Version::MIN, &Message::Hello(ours).into());
+            conn.say(&Frame::Hello(ours));
         }
         self.end_up((host, life), (link, dialled), theirs);
     }

@@ -4,10 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use millrace_cluster::cluster::{Cluster, ClusterVersion, Entry, LoggedEntry};
 use millrace_control::SharedCluster;
-use millrace_core::cluster::{Cluster, Entry};
-use millrace_core::kinds::Kinds;
-use millrace_core::version::Version;
 use millrace_log::{EntryError, RestoreError, StateMachine};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -52,14 +50,12 @@ impl Ledger {
 /// Applies the log.
 pub(super) struct Applied {
     cluster: SharedCluster,
-    /// The newest version of this replica's release.
-    version: Version,
     ledger: Ledger,
 }
 
 impl Applied {
-    pub fn new(cluster: SharedCluster, version: Version, ledger: Ledger) -> Self {
-        Self { cluster, version, ledger }
+    pub fn new(cluster: SharedCluster, ledger: Ledger) -> Self {
+        Self { cluster, ledger }
     }
 }
 
@@ -68,16 +64,16 @@ impl StateMachine for Applied {
 
     fn apply(&mut self, index: u64, command: &[u8]) -> Result<Vec<u8>, EntryError> {
         self.ledger.note(index, command);
-        let entry = Entry::decode(command).map_err(|error| EntryError(error.to_string()))?;
+        let logged = LoggedEntry::decode(command).map_err(|error| EntryError(error.to_string()))?;
         let mut cluster = self.cluster.write();
         let before = applied(&cluster);
-        let answer = cluster.apply_entry(index, &entry);
-        assert!(entry.allowed_at(cluster.version()).is_ok(), "I11: {entry:?} is in a log of version {}", cluster.version());
-        assert!(cluster.version() <= self.version, "I11: the cluster version has passed that of a replica");
+        let answer = cluster.apply_logged(index, &logged);
+        let entry = logged.entry;
+        assert_eq!(cluster.version(), ClusterVersion::CURRENT, "I11: {entry:?} was applied under the rules of an older release");
         lock(&self.ledger.storage).extend(matches!(entry, Entry::SetStorageQuota { .. } | Entry::Evicted(_)).then_some(index));
         self.ledger.gap(follows(&before, &cluster, &entry, &answer));
         cluster.check();
-        Ok(cluster.encode_answer(&answer))
+        Ok(answer.encode())
     }
 
     fn view(&self) -> Cluster {

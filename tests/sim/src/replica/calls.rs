@@ -5,15 +5,16 @@ use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
+use millrace_cluster::cluster::{self, Answer, Command, Entry, PolicyCommand, Setting, Spec};
 use millrace_control::drive::Origin;
 use millrace_control::join;
-use millrace_core::cluster::{self, Answer, Command, Entry, PolicyCommand, Setting, Spec};
-use millrace_core::ids::{ReplicaId, Time};
-use millrace_core::message::Message;
 use millrace_log::ProposeError;
+use millrace_types::ids::{ReplicaId, Time};
+use millrace_types::message::Frame;
 
 use super::Replica;
-use crate::event::{Act, LinkNo};
+use crate::event::Act;
+use millrace_types::ids::LinkNo;
 
 /// How long a command may take to be applied, and how long a follower waits for the leader's word, microseconds.
 const COMMIT_WAIT_US: u64 = 3_000_000;
@@ -146,14 +147,9 @@ impl Replica {
         self.propose_entry(&Entry::Command(command), asker);
     }
 
-    /// Puts an entry on its way, unless the cluster version does not allow it yet.
+    /// Puts an entry on its way.
     pub(super) fn propose_entry(&mut self, entry: &Entry, asker: Asker) {
-        // Only worlds of one release set tenant settings, so this replica's version is that of all.
-        let encoded = self.cluster().encode_change(entry, [Some(self.version)]);
-        match encoded {
-            Ok(bytes) => self.submit(bytes, asker, true),
-            Err(error) => self.calls.fail(asker, &error.to_string(), true),
-        }
+        self.submit(entry.encode(), asker, true);
     }
 
     /// Another replica passes a command on, because it takes this one for the leader.
@@ -163,8 +159,7 @@ impl Replica {
         if let Entry::Command(command) = entry
             && let Some(answer) = join::veto(&self.gateway.nodes, &self.gateway.cluster, self.clock(), &command)
         {
-            let answer = self.cluster().encode_answer(&answer);
-            return self.calls.done.push((asker, Ok(answer)));
+            return self.calls.done.push((asker, Ok(answer.encode())));
         }
         self.submit(bytes, asker, false);
     }
@@ -174,10 +169,10 @@ impl Replica {
         let id = self.calls.made;
         let (way, wait_us) = match self.status().leader.map(ReplicaId) {
             Some(leader) if leader != self.id && may_forward => {
-                let Some((link, _)) = self.link_to(leader) else {
+                let Some(link) = self.link_to(leader) else {
                     return self.calls.fail(asker, "the leader cannot be reached", true);
                 };
-                self.acts.push(Act::Send(link, Message::Forward { id, command: bytes }.into()));
+                self.acts.push(Act::Send(link, Frame::Forward { id, command: bytes }));
                 (Way::There(link), FORWARD_WAIT_US)
             }
             None if may_forward => return self.calls.fail(asker, "there is no leader", true),
@@ -199,7 +194,7 @@ impl Replica {
     pub(super) fn operate(&mut self, no: u64, asked: Asked) {
         match asked {
             Asked::Write(setting, value) => {
-                let key = millrace_core::cluster::SETTINGS[setting as usize].key;
+                let key = millrace_cluster::cluster::SETTINGS[setting as usize].key;
                 debug_assert_eq!(Spec::of(key).map(|spec| spec.setting), Some(setting), "the order of the table");
                 let set = vec![(key.to_owned(), Some(value))];
                 self.propose(Command::Policy(PolicyCommand::SetConfig { if_version: None, set }), Asker::Operator(no));
@@ -241,7 +236,7 @@ impl Replica {
     fn on_answer(&mut self, asker: Asker, answered: Answered) {
         if let Asker::Replica(link, id) = asker {
             let result = answered.map_err(|no| no.reason);
-            return self.acts.push(Act::Send(link, Message::Forwarded { id, result }.into()));
+            return self.acts.push(Act::Send(link, Frame::Forwarded { id, result }));
         }
         let answer = answered.map(|bytes| cluster::decode_answer(&bytes).expect("a replica of this program answers"));
         match (asker, answer) {

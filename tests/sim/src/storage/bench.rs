@@ -6,15 +6,15 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 
-use millrace_core::identity::{Fingerprint, Owner, cell_digest};
-use millrace_core::ids::{AttemptId, BlockHash, Generation, Slot};
-use millrace_core::layout::{HeadPages, KvDtype, KvLayout, KvParts, Windows};
-use millrace_core::sampling::mix;
-use millrace_core::tier::record::Format;
-use millrace_core::tier::run::{Location, RunPages, RunRead, RunWrite};
-use millrace_core::tier::shared::Group;
-use millrace_core::tier::{Done, Job, Key, Medium, Opened, Read};
+use millrace_scheduler::tier::record::Format;
+use millrace_scheduler::tier::run::{BatchRead, Location, RunPages, RunRead, RunWrite};
+use millrace_scheduler::tier::shared::Group;
+use millrace_scheduler::tier::{Done, Job, Key, Medium, Opened, PlainWrite, Probe, Read};
 use millrace_storage::{Config, Driver, Order, Page, PageRow, Pool, Record};
+use millrace_types::identity::{Fingerprint, Owner, cell_digest};
+use millrace_types::ids::{AttemptId, BlockHash, Generation, Slot};
+use millrace_types::layout::{HeadPages, KvDtype, KvLayout, KvParts, Windows};
+use millrace_types::sampling::mix;
 
 use super::mount::{Machine, Mount, Trouble};
 use super::records::{ModelFormats, RecordFile, record_files};
@@ -62,7 +62,11 @@ impl Chain {
 
     /// The place of block `at` in the run of a disk that begins with block `first`.
     pub fn location(self, first: u32, at: u32) -> Location {
-        Location::new(self.key(first), at - first, (FORMAT.bytes_with(MODEL_PAGES - 1) + head_format().bytes()) as u64)
+        Location {
+            run: self.key(first),
+            index: at - first,
+            record_bytes: (FORMAT.bytes_with(MODEL_PAGES - 1) + head_format().bytes()) as u64,
+        }
     }
 
     pub fn read(self, first: u32, at: u32) -> RunRead {
@@ -75,8 +79,25 @@ impl Chain {
         let hashes = (first..blocks.min(first + GROUP_BLOCKS)).map(|at| self.hash(at)).collect();
         let mut read = self.read(first, at);
         read.window = window;
-        Job::ReadShared(Box::new(read), Group::new(self.key(first), hashes, GROUP_BLOCKS as usize))
+        let group = Group::new(self.key(first), hashes, GROUP_BLOCKS as usize);
+        Job::ReadBatch(Arc::new(BatchRead::single(read, Some(group))))
     }
+
+    /// The write of block `at` as a plain record with all pages.
+    pub fn plain(self, at: u32) -> PlainWrite {
+        PlainWrite { key: self.key(at), slot: self.slot(at), keep_us: 0, is_bare: false }
+    }
+
+    /// The job that probes for a prompt of so many `blocks`, of which the node has the first `known_blocks`.
+    pub fn probe(self, known_blocks: u32, blocks: u32) -> Job {
+        let keys = (0..blocks).map(|at| self.key(at)).collect();
+        Job::Probe(Probe { load: AttemptId::default(), keys, known_blocks: known_blocks as usize, needs_windows: false })
+    }
+}
+
+/// The job that reads one record of a disk.
+pub fn read_job(read: RunRead) -> Job {
+    Job::ReadBatch(Arc::new(BatchRead::single(read, None)))
 }
 
 /// The volumes of one tier, and the process that uses them.
@@ -194,10 +215,11 @@ impl Bench {
         }
     }
 
-    /// Runs a read. Whatever its result, every page that it places is checked.
+    /// Runs the read of one block. Whatever its result, every page that it places is checked.
     pub fn read(&mut self, job: Job) -> Read {
         self.pool.placed.borrow_mut().clear();
-        let Done::Read(_, _, _, read) = self.run(job) else { panic!("a read ends as one") };
+        let Done::ReadBatch(_, mut reads) = self.run(job) else { panic!("a read ends as one") };
+        let read = reads.remove(0);
         if read.is_intact() {
             let first = u16::from(read != Read::Hit);
             assert!((first..MODEL_PAGES).all(|page| self.pool.placed.borrow().contains(&page)), "{read:?} lacks a page");
@@ -299,7 +321,7 @@ fn page_bytes(slot: Slot, page: u16) -> Vec<u8> {
 }
 
 fn head_format() -> Format {
-    FORMAT.of_head(HeadPages::new([2; 16], 1))
+    FORMAT.of_head(HeadPages { id: [2; 16], count: 1 })
 }
 
 fn windows() -> Option<Windows> {

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use millrace_core::message::FaultKind;
-use millrace_core::tier::run::{RunRead, RunWrite};
-use millrace_core::tier::{Deleted, Done, Job, Key, Medium, Read};
+use millrace_scheduler::tier::run::{RunRead, RunWrite};
+use millrace_scheduler::tier::{Done, Key, Medium, Read};
 use millrace_storage::Task;
+use millrace_types::message::FaultKind;
+use millrace_types::tier::Deleted;
 
 use super::mount::Trace;
 use super::process::Tier;
@@ -32,10 +33,6 @@ pub(super) struct SweepWatch {
 impl Storage {
     pub(super) fn check_report(&mut self, host: Host, tier: &mut Tier, task: &Task, done: &Done) {
         match done {
-            Done::Read(_, _, _, read) if is_missing(read) => {
-                let Some(Job::ReadRun(asked)) = task.read_job() else { panic!("only a disk's run is reported as missing") };
-                note_miss(tier, task, asked);
-            }
             Done::ReadBatch(batch, reads) => {
                 for at in (0..reads.len()).filter(|at| is_missing(&reads[*at])) {
                     note_miss(tier, task, &batch.read_at(at));
@@ -80,16 +77,13 @@ impl Storage {
             Done::ReadBatch(batch, reads) => {
                 counts.direct_reads += u64::from(!batch.slots.is_empty());
                 for read in reads {
-                    self.count_report(medium, &Done::Read(batch.first.key, batch.first.gate, 0, read.clone()), trace);
+                    if let Read::Lost(fault) = read {
+                        counts.damaged += u64::from(fault.kind() != FaultKind::Missing);
+                        counts.broken_files += u64::from(is_broken(fault.kind()));
+                    }
+                    counts.damaged += u64::from(*read == Read::WindowLost);
+                    counts.shared_run_reads += u64::from(medium == Medium::Shared && read.is_intact() && trace.has_read_run);
                 }
-            }
-            Done::Read(_, _, _, Read::Lost(fault)) => {
-                counts.damaged += u64::from(fault.kind() != FaultKind::Missing);
-                counts.broken_files += u64::from(is_broken(fault.kind()));
-            }
-            Done::Read(_, _, _, read) => {
-                counts.damaged += u64::from(*read == Read::WindowLost);
-                counts.shared_run_reads += u64::from(medium == Medium::Shared && read.is_intact() && trace.has_read_run);
             }
             Done::Opened(Ok(opened)) => {
                 counts.broken_files += opened.faults.iter().filter(|fault| is_broken(fault.kind())).count() as u64

@@ -6,11 +6,11 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use millrace_core::message::{Evict, FaultKind, StorageFault};
-use millrace_core::tier::run::RunPages;
-use millrace_core::tier::{Done, Job, Medium, Quotas, Read};
+use millrace_scheduler::tier::run::RunPages;
+use millrace_scheduler::tier::{Done, Job, Medium, PlainWrite, Quotas, Read};
+use millrace_types::message::{Evict, FaultKind, StorageFault};
 
-use super::bench::{Bench, Chain, GROUP_BLOCKS};
+use super::bench::{Bench, Chain, GROUP_BLOCKS, read_job};
 use super::mount::Trouble;
 use crate::random::Random;
 
@@ -25,7 +25,6 @@ const WRITEBACK_US: u64 = 60_000_000;
 
 /// What the crashes of a scenario have reached.
 #[derive(Clone, Copy, Debug, Default)]
-#[non_exhaustive]
 pub struct Reached {
     /// The scenario's file operations. The driver was crashed at each.
     pub operations: u64,
@@ -159,7 +158,7 @@ impl Blocks {
         }
         let mut read = self.chain.read(self.run, at);
         read.window = window;
-        Job::ReadRun(read)
+        read_job(read)
     }
 }
 
@@ -210,8 +209,8 @@ fn disk_scenario() -> Scenario {
 
 fn shared_scenario() -> Scenario {
     let window = |chain: Chain, at: u32| Job::WriteShared(Arc::new(chain.write(at..at + 1, RunPages::Window)));
-    let plain = |chain: Chain, at: u32| Job::Write { key: chain.key(at), slot: chain.slot(at), keep_us: 0 };
-    let bare = |chain: Chain, at: u32| Job::WriteBare { key: chain.key(at), slot: chain.slot(at), keep_us: 1_000_000 };
+    let plain = |chain: Chain, at: u32| Job::WritePlain(chain.plain(at));
+    let bare = |chain: Chain, at: u32| Job::WritePlain(PlainWrite { keep_us: 1_000_000, is_bare: true, ..chain.plain(at) });
     // The prompt ends inside the second run. Both runs go as a whole, since no other prompt continues them.
     let prompt = (0..GROUP_BLOCKS + 2).map(|at| SHORTENED.hash(at)).collect();
     let evictions = vec![Evict::Owner(DELETED.key(0).owner), Evict::Prompt(prompt)];

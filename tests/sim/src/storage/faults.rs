@@ -1,8 +1,8 @@
 //! What goes wrong with files, drives and the power.
 
-use millrace_core::ids::Time;
-use millrace_core::tier::Key;
+use millrace_scheduler::tier::Key;
 use millrace_storage::Lane;
+use millrace_types::ids::{BlockHash, Time};
 
 use super::mount::Trouble;
 use super::records::RecordFile;
@@ -13,6 +13,27 @@ use crate::random::Random;
 
 /// How long storage fails, hangs or is gone, microseconds. The longest time exceeds the store's patience.
 const OUTAGE_US: [u64; 3] = [10_000, 1_000_000, 12_000_000];
+
+/// A flipped bit in the header of one record of a run that is stored by layer.
+///
+/// A run that loses its trailer, as one that is truncated to a single record does, has only its headers to name its blocks. The driver
+/// then deletes that record and those after it, and the node does not learn of that before it reads one.
+pub(super) struct DamagedHeader {
+    /// The key that names the file.
+    pub file: Key,
+    /// The records before the damaged one.
+    position: usize,
+    /// The blocks that the file had.
+    blocks: Vec<BlockHash>,
+}
+
+impl DamagedHeader {
+    /// The blocks that the damage may have cost, if its file has so many records left.
+    pub fn lost_blocks(&self, records: usize) -> &[BlockHash] {
+        // A file that still has the damaged record has lost nothing to it.
+        if records > self.position { &[] } else { self.blocks.get(self.position..).unwrap_or_default() }
+    }
+}
 
 impl Storage {
     /// Damages a file of this host's disk or of shared storage. In some worlds a file or a drive may be lost.
@@ -100,10 +121,15 @@ impl Storage {
             let at = random.below(records) * each + random.between((first_page, pages_end - 1));
             file.inode.lock().damage()[at as usize] ^= 1;
 
-            // A run that is stored by layer has its headers behind all pages. The driver deletes a record whose header is its only name.
-            let is_header = file.is_layered(&self.format) && at >= records * (pages_end - first_page);
-            if is_header {
-                self.note_silent_loss(place);
+            // A run that is stored by layer has its headers behind all pages.
+            let pages_bytes = pages_end - first_page;
+            if let Some(host) = place
+                && file.is_layered(&self.format)
+                && let Some(offset) = at.checked_sub(records * pages_bytes)
+            {
+                let position = (offset / (each - pages_bytes)) as usize;
+                let header = DamagedHeader { file: file.key, position, blocks: file.trailer_blocks() };
+                self.hosts[host].damaged_headers.push(header);
             }
         }
     }

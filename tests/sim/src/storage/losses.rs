@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use millrace_core::ids::{AttemptId, Generation, Time};
-use millrace_core::message::{Evict, FaultKind};
-use millrace_core::tier::run::{RunPages, RunWrite};
-use millrace_core::tier::{Done, Job, Medium, Quotas, Read};
+use millrace_scheduler::tier::run::{RunPages, RunWrite};
+use millrace_scheduler::tier::{Done, Job, Medium, Quotas, Read};
+use millrace_types::ids::Time;
+use millrace_types::message::{Evict, FaultKind};
 
-use super::bench::{Bench, Chain};
+use super::bench::{Bench, Chain, read_job};
 use super::mount::Trouble;
 use super::records::RecordFile;
 use super::volume::Outage;
@@ -22,9 +22,6 @@ pub fn damaged_run_of_a_disk() {
         let mut bench = disk_with_two_runs(by_layer);
         let path = damage(&bench, &bench.file(&CHAIN.key(0)), kind);
         assert_lost(&read(&mut bench, 0, 3), kind, &path);
-        // The store asks for a plain record of a block that is not in its index. That must not cost a run of this name.
-        let plain = Job::Read { key: CHAIN.key(4), gate: AttemptId::default(), generation: Generation(0), block: 4 };
-        assert_eq!(bench.read(plain), Read::Missing);
         assert_eq!(read(&mut bench, 4, 4), Read::Bare);
         assert!(matches!(bench.run(Job::Touch(CHAIN.key(0), 1_000_000)), Done::Touched(Ok(()))));
         assert!(matches!(bench.run(CHAIN.write_run(0..4)), Done::WrittenRun(Ok(4))));
@@ -150,7 +147,7 @@ pub fn common_start_of_shared_runs() {
     for (deleted, stored_blocks) in [(runs[0], 3), (runs[3], 2), (runs[2], 1), (runs[1], 0)] {
         let prompt = Evict::Prompt(blocks_of(deleted).iter().map(|(hash, _)| *hash).collect());
         bench.run(Job::Sweep(u64::MAX, Quotas::default(), vec![prompt]));
-        let found = bench.run(Job::Probe(AttemptId::default(), (0..4).map(|at| CHAIN.key(at)).collect()));
+        let found = bench.run(CHAIN.probe(0, 4));
         assert!(matches!(found, Done::Probed(_, blocks) if blocks == stored_blocks), "{found:?} for {stored_blocks}");
     }
 }
@@ -161,8 +158,7 @@ pub fn probe_beside_writes(seed: u64) {
         let mut bench = Bench::new(Medium::Shared, 1, seed);
         bench.open();
         let mut jobs = Vec::from_iter((0..10).map(|group| CHAIN.write_group(4 * group..4 * group + 4)));
-        let probe = Job::Probe(AttemptId::default(), (0..42).map(|at| CHAIN.key(at)).collect());
-        jobs.push(Job::ProbeAhead(known_blocks, Box::new(probe)));
+        jobs.push(CHAIN.probe(known_blocks, 42));
         let results = bench.run_all(jobs);
         assert_eq!(matches!(results.last(), Some(Done::Probed(_, 40))), waits, "{results:?}");
     }
@@ -182,7 +178,7 @@ pub fn lost_drive() {
             bench.machine.volume("/drive-1").outage = Some((outage, FOREVER));
             for job in (first_job..4).chain(0..first_job) {
                 match job {
-                    0 => assert_eq!(bench.read(Job::ReadRun(lost[0].read(0, 1))), Read::Missing),
+                    0 => assert_eq!(bench.read(read_job(lost[0].read(0, 1))), Read::Missing),
                     1 => assert!(matches!(bench.run(lost[1].write_run(0..2)), Done::WrittenRun(Ok(2)))),
                     2 => assert!(matches!(bench.run(Job::Remove(vec![lost[2].key(0)])), Done::Removed(_, Ok(())))),
                     _ => assert!(matches!(bench.run(Job::Mark(2)), Done::Touched(Ok(())))),
@@ -190,8 +186,8 @@ pub fn lost_drive() {
                 let [Done::DriveLost(fault)] = &bench.notes[..] else { panic!("{outage:?}, job {job}: {:?}", bench.notes) };
                 assert!(fault.kind() == FaultKind::LostDrive && fault.path == "/drive-1/kv", "{fault:?}");
             }
-            assert_eq!(bench.read(Job::ReadRun(kept[0].read(0, 2))), Read::Bare);
-            assert_eq!(bench.read(Job::ReadRun(lost[1].read(0, 1))), Read::Bare);
+            assert_eq!(bench.read(read_job(kept[0].read(0, 2))), Read::Bare);
+            assert_eq!(bench.read(read_job(lost[1].read(0, 1))), Read::Bare);
             assert!(matches!(bench.run(Job::CheckDrives), Done::DrivesChecked(false)));
             let opened = bench.open();
             assert!(opened.mark == 2 && opened.faults.len() == 1, "{:?}", opened.faults);
@@ -199,17 +195,17 @@ pub fn lost_drive() {
 
             bench.machine.volume("/drive-1").outage = None;
             assert!(matches!(bench.run(Job::CheckDrives), Done::DrivesChecked(true)));
-            assert_eq!(bench.read(Job::ReadRun(lost[0].read(0, 1))), Read::Missing);
+            assert_eq!(bench.read(read_job(lost[0].read(0, 1))), Read::Missing);
             let opened = bench.open();
             assert!(opened.mark == 1 && opened.faults.is_empty(), "the drive has missed a deletion");
-            assert_eq!(bench.read(Job::ReadRun(lost[0].read(0, 1))), Read::Bare);
+            assert_eq!(bench.read(read_job(lost[0].read(0, 1))), Read::Bare);
             assert!(!is_on_second_drive(&bench, lost[1]), "of two files with one name, the one in use stays");
 
             bench.machine.volume("/drive-0").outage = Some((outage, FOREVER));
             bench.restart();
             let faults = bench.open().faults;
             assert!(faults.len() == 1 && faults[0].path == "/drive-0/kv", "{faults:?}");
-            assert_eq!(bench.read(Job::ReadRun(lost[0].read(0, 1))), Read::Bare);
+            assert_eq!(bench.read(read_job(lost[0].read(0, 1))), Read::Bare);
         }
     }
 }
@@ -231,7 +227,7 @@ pub fn drive_lost_amid_writes() {
         assert_eq!(results.len(), 8);
         for (chain, result) in (1..).zip(results) {
             assert!(matches!(result, Done::WrittenRun(Ok(blocks)) if blocks == chain as usize), "{result:?}");
-            let result = bench.read(Job::ReadRun(Chain(chain).read(0, chain - 1)));
+            let result = bench.read(read_job(Chain(chain).read(0, chain - 1)));
             assert_eq!(result.is_intact(), !renamed_before.contains(&Chain(chain).key(0)), "step {failing_step}: {result:?}");
         }
     }
@@ -261,7 +257,7 @@ pub fn concurrent_jobs(seed: u64) {
     let results = bench.run_all(vec![
         CHAIN.write_run(0..20),
         Job::WriteRun(Arc::new(CHAIN.write(19..20, RunPages::Window))),
-        Job::ReadRun(with_window),
+        read_job(with_window),
         Chain(2).write_run(0..9),
         Chain(3).write_run(0..6),
         Job::Remove(vec![Chain(2).key(0)]),
@@ -270,7 +266,7 @@ pub fn concurrent_jobs(seed: u64) {
     let written = results.iter().filter_map(|done| if let Done::WrittenRun(Ok(blocks)) = done { Some(*blocks) } else { None });
     assert!(written.eq([20, 1, 9, 6]), "I6: writes end out of order: {results:?}");
     assert!(
-        results.iter().any(|done| matches!(done, Done::Read(_, _, _, Read::Hit))),
+        results.iter().any(|done| matches!(done, Done::ReadBatch(_, reads) if reads[..] == [Read::Hit])),
         "I6: a read misses an earlier write: {results:?}"
     );
     assert_eq!(bench.intact_blocks().len(), 20 + 2, "I6: a deleted record is there");
@@ -286,12 +282,11 @@ fn disk_with_two_runs(stores_by_layer: bool) -> Bench {
 }
 
 fn read(bench: &mut Bench, run: u32, at: u32) -> Read {
-    bench.read(Job::ReadRun(CHAIN.read(run, at)))
+    bench.read(read_job(CHAIN.read(run, at)))
 }
 
 fn probe(bench: &mut Bench, blocks: u32) -> u32 {
-    let keys = (0..blocks).map(|at| CHAIN.key(at)).collect();
-    let Done::Probed(_, stored) = bench.run(Job::Probe(AttemptId::default(), keys)) else { panic!("a probe ends as one") };
+    let Done::Probed(_, stored) = bench.run(CHAIN.probe(0, blocks)) else { panic!("a probe ends as one") };
     stored
 }
 

@@ -11,9 +11,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, SystemTime};
 
-use millrace_core::ids::Time;
-use millrace_core::tier::record::ALIGN;
+use millrace_scheduler::tier::record::ALIGN;
 use millrace_storage::{Access, Entry, File, FileKind, FileSystem, Listing, Metadata, MountNote, Space};
+use millrace_types::ids::Time;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
 use super::volume::{Inode, Node, Operation, Outage, Volume};

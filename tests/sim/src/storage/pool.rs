@@ -3,10 +3,10 @@
 use std::cell::RefCell;
 use std::io::{self, IoSliceMut};
 
-use millrace_core::ids::Slot;
-use millrace_core::tier::Job;
-use millrace_core::tier::run::RunWrite;
+use millrace_scheduler::tier::Job;
+use millrace_scheduler::tier::run::RunWrite;
 use millrace_storage::{FillPages, Page, PageRow, Pool, Record};
+use millrace_types::ids::Slot;
 
 use crate::memory::digest;
 use crate::node::{Cell, Node};
@@ -17,7 +17,7 @@ pub const COPIED_AT_ONCE_BLOCKS_MAX: usize = 2;
 /// The slots that the driver may copy when it gets this job.
 pub fn copied_slots(job: &Job) -> Vec<Slot> {
     match job {
-        Job::Write { slot, .. } | Job::WriteBare { slot, .. } => vec![*slot],
+        Job::WritePlain(write) => vec![write.slot],
         Job::WriteRun(run) | Job::WriteShared(run) if run.blocks.len() <= COPIED_AT_ONCE_BLOCKS_MAX => {
             run.blocks.iter().map(|(_, slot)| *slot).collect()
         }

@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 
-use millrace_core::ids::BlockHash;
-use millrace_core::node::NodeInput;
-use millrace_core::tier::{Done, Job, Key, Medium};
+use millrace_scheduler::node::NodeInput;
+use millrace_scheduler::tier::{Done, Job, Key, Medium};
 use millrace_storage::{Driver, Lane, Order};
+use millrace_types::ids::BlockHash;
 
 use super::checks::{PendingWrite, SweepWatch};
 use super::mount::{Mount, Trace, Trouble};

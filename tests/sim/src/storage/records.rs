@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use millrace_core::identity::Owner;
-use millrace_core::ids::BlockHash;
-use millrace_core::tier::record::Format;
-use millrace_core::tier::{Key, run};
+use millrace_scheduler::tier::record::Format;
+use millrace_scheduler::tier::{Key, run};
+use millrace_types::identity::Owner;
+use millrace_types::ids::BlockHash;
 use parking_lot::Mutex;
 
 use super::volume::{Inode, Node, Volume};
@@ -74,6 +74,11 @@ impl RecordFile {
     pub fn record_bytes(&self) -> u64 {
         let bytes = &self.inode.lock().bytes;
         trailer(bytes).map_or(bytes.len() as u64, |(hashes, each)| hashes.len() as u64 * each)
+    }
+
+    /// The blocks that its trailer lists; none if it has no trailer.
+    pub fn trailer_blocks(&self) -> Vec<BlockHash> {
+        trailer(&self.inode.lock().bytes).map(|(hashes, _)| hashes).unwrap_or_default()
     }
 
     /// The number of its records, whether they are intact or not.

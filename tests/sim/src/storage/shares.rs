@@ -4,13 +4,13 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
-use millrace_core::ids::{AttemptId, Time};
-use millrace_core::message::Evict;
-use millrace_core::tier::run::{RunPages, RunWrite, Slice};
-use millrace_core::tier::{Done, Job, Key, Medium, Quotas, Read};
+use millrace_scheduler::tier::run::{RunPages, RunWrite, Slice};
+use millrace_scheduler::tier::{Done, Job, Key, Medium, PlainWrite, Quotas, Read};
 use millrace_storage::{Access, FileSystem};
+use millrace_types::ids::{AttemptId, Time};
+use millrace_types::message::Evict;
 
-use super::bench::{Bench, Chain, GROUP_BLOCKS};
+use super::bench::{Bench, Chain, GROUP_BLOCKS, read_job};
 use super::volume::{Operation, Outage, Volume};
 
 const CHAIN: Chain = Chain(1);
@@ -55,7 +55,7 @@ pub fn lost_mount() {
         sweep(vec![Evict::All]),
         Chain(2).write_group(0..4),
         CHAIN.read_shared(0, BLOCKS, false),
-        Job::Probe(AttemptId::default(), vec![CHAIN.key(0)]),
+        CHAIN.probe(0, 1),
     ];
     for job in &jobs {
         let mut bench = stored_chain();
@@ -137,7 +137,7 @@ pub fn wrong_clock() {
         }
         let Done::Swept(Ok(usage)) = bench.run(sweep(Vec::new())) else { panic!("the sweep fails") };
         assert_eq!((files.map(|file| bench.mount.metadata(&file).is_ok()), usage.writers), ([false, false, true, true], 2));
-        bench.run(Job::Write { key: CHAIN.key(0), slot: CHAIN.slot(0), keep_us: HOUR_US });
+        bench.run(Job::WritePlain(PlainWrite { keep_us: HOUR_US, ..CHAIN.plain(0) }));
         let stamp = bench.file(&CHAIN.key(0)).inode.lock().modified;
         assert!(stamp.0.abs_diff(11 * HOUR_US) < 1_000_000, "{stamp:?} with a clock that is {skew_s} s ahead");
     }
@@ -154,7 +154,9 @@ pub fn opens_of_a_load(seed: u64) {
             bench.mount.take_trace();
             for index in 0..3 {
                 let reads = (0..BLOCKS).map(|at| slice_of(CHAIN.read_shared(at, BLOCKS, false), Slice::new(index, 3))).collect();
-                assert!(bench.run_all(reads).iter().all(|done| matches!(done, Done::Read(_, _, _, Read::Part(_)))));
+                for done in bench.run_all(reads) {
+                    assert!(matches!(&done, Done::ReadBatch(_, reads) if matches!(reads[..], [Read::Part(_)])), "{done:?}");
+                }
             }
             let opened = bench.mount.take_trace().opened.len();
             // The draft head has a file beside each of the model's.
@@ -174,9 +176,9 @@ pub fn files_replaced_amid_a_load() {
         bench.open();
     }
     disk.run(CHAIN.write_run(0..2));
-    assert_eq!(disk.read(Job::ReadRun(CHAIN.read(0, 1))), Read::Bare);
+    assert_eq!(disk.read(read_job(CHAIN.read(0, 1))), Read::Bare);
     disk.run(CHAIN.write_run(0..5));
-    assert_eq!(disk.read(Job::ReadRun(CHAIN.read(0, 4))), Read::Bare);
+    assert_eq!(disk.read(read_job(CHAIN.read(0, 4))), Read::Bare);
 
     shared.run(CHAIN.write_group(0..3));
     assert_eq!(shared.read(CHAIN.read_shared(0, 4, false)), Read::Bare);
@@ -215,16 +217,13 @@ fn sweep(evictions: Vec<Evict>) -> Job {
 }
 
 fn probe(bench: &mut Bench, known_blocks: u32, blocks: u32) -> u32 {
-    let probe = Job::Probe(AttemptId::default(), (0..blocks).map(|at| CHAIN.key(at)).collect());
-    let Done::Probed(_, stored) = bench.run(Job::ProbeAhead(known_blocks as usize, Box::new(probe))) else {
-        panic!("a probe ends as one")
-    };
+    let Done::Probed(_, stored) = bench.run(CHAIN.probe(known_blocks, blocks)) else { panic!("a probe ends as one") };
     stored
 }
 
 fn slice_of(mut job: Job, slice: Slice) -> Job {
-    if let Job::ReadShared(read, _) = &mut job {
-        read.slice = slice;
+    if let Job::ReadBatch(batch) = &mut job {
+        Arc::get_mut(batch).expect("the job is new").first.slice = slice;
     }
     job
 }

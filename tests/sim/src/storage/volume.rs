@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 
-use millrace_core::ids::{BlockHash, Time};
+use millrace_types::ids::{BlockHash, Time};
 use parking_lot::Mutex;
 
 use crate::event::Host;

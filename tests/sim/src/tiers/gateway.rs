@@ -3,17 +3,17 @@
 
 use std::collections::BTreeMap;
 
+use millrace_cluster::cluster::{Entry, Eviction};
 use millrace_control::drive::LinkInput;
-use millrace_core::cluster::{Entry, Eviction};
-use millrace_core::identity::{Chain, block_names};
-use millrace_core::ids::{AttemptId, BlockHash, NodeId, ReplicaId, TokenId};
-use millrace_core::message::{
-    Assignment, Breakpoint, BreakpointKind, CacheOrder, CacheTask, Evict, Frame, LogitsOptions, Message, Peer, Retain, ScoredToken,
-    Scores, Source, Ticket,
+use millrace_scheduler::node::NodeInput;
+use millrace_types::identity::{Chain, block_names};
+use millrace_types::ids::LinkNo;
+use millrace_types::ids::{AttemptId, BlockHash, NodeId, ReplicaId, TokenId};
+use millrace_types::message::{
+    Assignment, Breakpoint, BreakpointKind, CacheOrder, CacheTask, Evict, Frame, LogitsOptions, Peer, Retain, ScoredToken, Scores,
+    Source, Ticket,
 };
-use millrace_core::node::{LinkNo, NodeInput};
-use millrace_core::sampling::Sampling;
-use millrace_core::version::Version;
+use millrace_types::sampling::Sampling;
 
 use super::net::End;
 use super::{Event, HOSTS, World};
@@ -71,7 +71,7 @@ impl World {
         let is_bypassed = self.coordinators.policy.is_none();
         match frame {
             Frame::ScoredToken(token) if is_bypassed => self.check_token(&token),
-            Frame::Message(Message::Failed(failed)) if is_bypassed => self.cancel(failed.attempt),
+            Frame::Failed(failed) if is_bypassed => self.cancel(failed.attempt),
             Frame::Hits(_, hits) if is_bypassed => self.reached.hits.add(&hits),
             other => self.coordinate(at, |machines, now| machines.feed(now, link, LinkInput::Frame(other))),
         }
@@ -85,7 +85,7 @@ impl World {
     }
 
     fn cancel(&mut self, attempt: AttemptId) {
-        (0..HOSTS.len()).for_each(|host| self.say(host, Frame::Message(Message::Cancel(attempt))));
+        (0..HOSTS.len()).for_each(|host| self.say(host, Frame::Cancel(attempt)));
     }
 
     pub(super) fn request(&mut self) {
@@ -96,8 +96,7 @@ impl World {
         }
         let host = self.random.pick(&[0, 0, 0, 1, 2]);
         let decode = Some(self.random.pick(&[1, 2])).filter(|_| host == 0).and_then(|decode| self.source(decode));
-        let carried = self.plan.versions[..HOSTS.len()].iter().all(|version| *version >= Version::V3);
-        let wanted = carried && self.random.chance(self.plan.logits / 3);
+        let wanted = self.random.chance(self.plan.logits / 3);
         let logits = if wanted { logits::draw(&mut self.random) } else { LogitsOptions::default() };
         let mut assignment = Assignment::new(self.next_turn(decode.map(|decode| decode.peer), &logits));
         let Assignment { ticket, options, .. } = &mut assignment;
@@ -174,7 +173,7 @@ impl World {
     pub(super) fn order(&mut self, host: Host, what: Evict) {
         let order =
             CacheOrder { id: 0, epoch: self.epoch(host).unwrap_or_default(), task: CacheTask::Evict { what, dry_run: false } };
-        self.say(host, Frame::Message(Message::CacheOrder(order)));
+        self.say(host, Frame::CacheOrder(order));
     }
 
     pub(super) fn evict_some(&mut self, host: Host) {

@@ -11,10 +11,8 @@
 mod attempts;
 mod causes;
 mod clients;
-#[doc(hidden)]
 pub mod drains;
 mod explanations;
-#[doc(hidden)]
 pub mod full_pools;
 mod incidents;
 mod ledger;
@@ -28,9 +26,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use millrace_control::history::History;
-use millrace_core::ids::{AttemptId, Time};
-use millrace_core::message::{FetchRequest, Frame};
-use millrace_core::tier::Medium;
+use millrace_scheduler::tier::Medium;
+use millrace_types::ids::{AttemptId, Time};
+use millrace_types::message::{FetchRequest, Frame};
 
 use self::attempts::Attempt;
 use self::causes::describe;

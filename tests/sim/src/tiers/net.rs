@@ -5,10 +5,10 @@
 
 use std::collections::VecDeque;
 
-use millrace_core::ids::{Epoch, ReplicaId, Time};
-use millrace_core::message::{Frame, Hello};
-use millrace_core::node::{LinkNo, NodeInput, PeerLink, SpanJob};
-use millrace_core::version::Version;
+use millrace_scheduler::node::{NodeInput, PeerLink, SpanJob};
+use millrace_types::ids::LinkNo;
+use millrace_types::ids::{Epoch, ReplicaId, Time};
+use millrace_types::message::{Frame, Hello};
 
 use super::{Event, HOSTS, World};
 use crate::event::{Host, Life};
@@ -96,7 +96,6 @@ impl Cut {
 pub(super) struct Link {
     /// The node that dialed is first.
     sockets: [Socket; 2],
-    version: Version,
     /// When its last frame arrives.
     busy: Time,
 }
@@ -154,14 +153,8 @@ impl World {
 
     fn link(&mut self, host: Host, to: End) -> LinkNo {
         self.serial += 1;
-        let own = self.plan.versions[host];
-        let version = match to {
-            End::Node(other) => own.min(self.plan.versions[other]),
-            // The gateway's model needs the frames about tiers, so only links between nodes are of protocol 2.
-            End::Gateway(_) => own.max(Version::V3),
-        };
         let sockets = [End::Node(host), to].map(|end| Socket { end, is_open: true, heard: self.now, waiting: VecDeque::new() });
-        self.links.insert(LinkNo(self.serial), Link { sockets, version, busy: self.now });
+        self.links.insert(LinkNo(self.serial), Link { sockets, busy: self.now });
         LinkNo(self.serial)
     }
 
@@ -198,14 +191,13 @@ impl World {
 
     fn connect_gateway(&mut self, host: Host, at: usize) {
         let link = self.link(host, End::Gateway(at));
-        let version = self.links[&link].version;
         let (name, role) = HOSTS[host];
         let place = &mut self.hosts[host];
         place.uplink = link;
         let (node, epoch) = place.node.as_ref().and_then(|node| node.machine.joined()).unwrap_or_default();
         let hello = Hello { cluster: String::new(), name: name.into(), instance: place.instance, node, epoch, model: None };
         self.tell(host, NodeInput::UplinkUp(ReplicaId(at as u64 + 1), link));
-        self.coordinate(at, |machines, now| machines.connect(now, link, &hello, role, version));
+        self.coordinate(at, |machines, now| machines.connect(now, link, &hello, role));
         self.note_changed_links(at);
     }
 
@@ -215,7 +207,7 @@ impl World {
         };
         let link = self.link(host, End::Node(to));
         self.tell(to, NodeInput::PeerUp(link, HOSTS[host].0.into(), self.epoch(host).unwrap_or_default()));
-        self.tell(host, NodeInput::Dialed(PeerLink::new(link, HOSTS[to].0.into(), epoch, self.links[&link].version)));
+        self.tell(host, NodeInput::Dialed(PeerLink::new(link, HOSTS[to].0.into(), epoch)));
     }
 
     pub(super) fn links_of(&self, end: End) -> Vec<LinkNo> {
@@ -276,10 +268,10 @@ impl World {
     }
 
     pub(super) fn send(&mut self, no: LinkNo, from: End, frame: Frame) {
-        self.reached.offers += u64::from(matches!(frame, Frame::Offer(_)));
+        self.reached.offers += u64::from(matches!(frame, Frame::HistoryOffer(..)));
         let arrives = self.now.after(self.random.between(self.plan.delay_us));
         let Some(link) = self.links.get_mut(&no) else { return };
-        let Some(frame) = wire::carry(link.version, &frame) else { return };
+        let frame = wire::carry(&frame);
         link.busy = link.busy.max(arrives);
         let after_us = link.busy.since(self.now);
         let to = link.ends()[1 - link.index_of(from)];
@@ -309,7 +301,7 @@ impl World {
 
     pub(super) fn begin_stream(&mut self, host: Host, life: Life, job: SpanJob) {
         let Some(node) = self.node(host, life) else { return };
-        let mut lend = |&(layer, block, slot, name): &(u16, u32, millrace_core::ids::SlotRef, _)| {
+        let mut lend = |&(layer, block, slot, name): &(u16, u32, millrace_types::ids::SlotRef, _)| {
             let words = node.memory.lend(slot.slot, layer);
             Cell { layer, block, digest: digest(&name, layer, &words), words }
         };

@@ -5,13 +5,12 @@
 //! disaggregated. A request is told of a holder only if that has more blocks than its own node, because a router knows no more. With
 //! storage, pools are flushed and nodes restart.
 
-use millrace_core::batch::BatchConfig;
-use millrace_core::ids::{BlockHash, TokenId};
-use millrace_core::layout::{KvDtype, KvLayout, KvParts};
-use millrace_core::message::{Assignment, Breakpoint, BreakpointKind, Frame, Hits, LogitsOptions, Options, Retain};
-use millrace_core::node::NodeInput;
-use millrace_core::tier::Limits;
-use millrace_core::version::Version;
+use millrace_scheduler::batch::BatchConfig;
+use millrace_scheduler::node::NodeInput;
+use millrace_scheduler::tier::Limits;
+use millrace_types::ids::{BlockHash, TokenId};
+use millrace_types::layout::{KvDtype, KvLayout, KvParts};
+use millrace_types::message::{Assignment, Breakpoint, BreakpointKind, Frame, Hits, LogitsOptions, Options, Retain};
 
 use super::net::End;
 use super::replicas::Coordinators;
@@ -35,7 +34,6 @@ const PREFILL_HOST: Host = 0;
 
 /// What a run reached. The invariant says nothing unless runs get there.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Reached {
     /// Requests that resumed at the last question.
     pub questions: u64,
@@ -117,7 +115,6 @@ fn plan(seed: u64, random: &mut Random) -> Plan {
         waiting_max: 64,
         fingerprint: plan.model.fingerprint(),
     };
-    plan.versions.fill(Version::MAX);
     plan.vocab = 1_000;
     plan.layer_us = (40_000, 42_000);
     plan.delay_us = (50, 500);
@@ -253,8 +250,10 @@ impl Places {
             (BreakpointKind::Opening, end),
         ];
         places.sort_by_key(|(_, tokens)| *tokens);
-        let mut options = Options::default();
-        options.breakpoints = places.into_iter().map(|(kind, tokens)| Breakpoint::new(kind, tokens as u32)).collect();
+        let mut options = Options {
+            breakpoints: places.into_iter().map(|(kind, tokens)| Breakpoint::new(kind, tokens as u32)).collect(),
+            ..Default::default()
+        };
         options.retain.extend(is_marked.then(|| Retain::new(end as u32, HOUR_S)));
         self.send([&chat.tokens[..], &[RESERVED_TOKENS; 9]].concat(), route, options)
     }

@@ -5,18 +5,17 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use millrace_cluster::cluster::{Answer, Command, Entry, ReplicaInfo};
 use millrace_control::SharedCluster;
 use millrace_control::decisions::Decisions;
 use millrace_control::drive::{DutiesSetup, LinkInput, LinkOutput, LogStatus, Origin, Stepped, SteppedOutput};
 use millrace_control::gateway::Gateway;
 use millrace_control::models::{Models, Served, Weights};
+use millrace_control::route::policy::Policy;
 use millrace_control::routing::Routing;
 use millrace_control::types::NodeEvent;
-use millrace_core::cluster::{Answer, Command, Entry, ReplicaInfo};
-use millrace_core::ids::{Epoch, NodeId, ReplicaId, RequestId, Time};
-use millrace_core::message::LossReport;
-use millrace_core::route::policy::Policy;
-use millrace_core::version::Version;
+use millrace_types::ids::{Epoch, NodeId, ReplicaId, RequestId, Time};
+use millrace_types::message::LossReport;
 
 use super::net::{End, WATCH_US};
 use super::{Event, World};
@@ -159,10 +158,11 @@ impl World {
         if replica.timer.take_if(|timer| *timer == self.now).is_none() {
             return;
         }
-        let mut status = LogStatus::default();
-        status.is_leader = self.coordinators.leader == Some(at);
-        status.has_leader = self.reaches_leader(at);
-        status.versions = vec![Some(Version::MAX)];
+        let status = LogStatus {
+            is_leader: self.coordinators.leader == Some(at),
+            has_leader: self.reaches_leader(at),
+            ..Default::default()
+        };
         self.coordinate(at, |machines, now| machines.tick(now, || status));
         assert_eq!(self.coordinators.cluster.read().holders().drift().found, 0, "I6: the index has drifted");
     }

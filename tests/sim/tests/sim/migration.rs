@@ -28,13 +28,6 @@ fn under_a_deadline_the_longest_sequences_move_first() {
 }
 
 #[test]
-fn with_a_released_node_a_sequence_stops_and_then_moves() {
-    for party in [Party::Source, Party::Target] {
-        (1..=2).for_each(|seed| migration::run_released(seed, party));
-    }
-}
-
-#[test]
 fn worlds_with_faults_and_frequent_drains_hold_every_invariant() {
     let paused: usize = (1..=24).map(|seed| migration::run_faults(seed, 15_000)).sum();
     assert!(paused >= 20, "only {paused} sequences paused for a migration");

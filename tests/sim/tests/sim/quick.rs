@@ -1,4 +1,4 @@
-//! Twenty worlds for `make test`. The other modules run many more, and hold the floors of their coverage.
+//! A few worlds for `make test`. The other modules run many more, and hold the floors of their coverage.
 
 use millrace_sim::{Coverage, Options, corruption, run_with_coverage, tiers};
 
@@ -6,7 +6,7 @@ use crate::seeds::assert_reached;
 
 #[test]
 fn quick_cluster_worlds_hold_every_invariant() {
-    let worlds = (1..=14).map(|seed| run_with_coverage(Options { seed, steps: 8_000, trace: false }));
+    let worlds = (1..=16).map(|seed| run_with_coverage(Options { seed, steps: 8_000, trace: false }));
     let (outcomes, coverage): (Vec<_>, Vec<_>) = worlds.unzip();
     let sum = |of: fn(&Coverage) -> u64| coverage.iter().map(of).sum::<u64>();
     assert_reached(&[
@@ -14,7 +14,6 @@ fn quick_cluster_worlds_hold_every_invariant() {
         ("KV transfers with logits options", sum(|c| c.transfers_with_options), 10),
         ("tokens from a storage tier", sum(|c| c.hits.disk + c.hits.shared), 20),
         ("tokens with scores", sum(|c| c.scored_tokens), 50),
-        ("frames of older protocols", sum(|c| c.older_frames), 1_000),
     ]);
 }
 

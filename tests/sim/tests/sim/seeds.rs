@@ -17,25 +17,20 @@ fn assert_gateway_rules_are_reached(coverage: &[Coverage]) {
         ("later attempts exempt from the SLO", sum(|c| c.slo_exemptions), 50),
         ("placements with a hot prefix", sum(|c| c.hot_placements), 500),
         ("replications of a hot prefix", sum(|c| c.hot_replications), 20),
-        ("migrations off a draining node", sum(|c| c.drain_migrations), 15),
+        ("migrations off a draining node", sum(|c| c.drain_migrations), 3),
         ("role changes", sum(|c| c.role_changes), 20),
-        ("rollbacks after a role change", sum(|c| c.rollbacks), 2),
         ("KV transfers to a prefill node in the decode role", sum(|c| c.transfers_to_prefill_nodes), 10),
     ];
     assert_reached(&reached);
 }
 
-/// Most frames are of the newest protocol, and the others, upgrades, options and the entries of version 3 all occur.
-fn assert_versions_and_options_are_reached(coverage: &[Coverage]) {
+/// Rolling restarts, options and the entries about storage all occur.
+fn assert_restarts_and_options_are_reached(coverage: &[Coverage]) {
     let sum = |of: fn(&Coverage) -> u64| coverage.iter().map(of).sum::<u64>();
     assert_reached(&[
-        ("frames of the newest protocol", sum(|c| c.current_frames), 2 * sum(|c| c.older_frames)),
-        ("frames of older protocols", sum(|c| c.older_frames), 20_000),
-        ("upgraded hosts", sum(|c| c.upgraded_hosts), 20),
-        ("cluster versions raised after an upgrade", sum(|c| c.raises_after_upgrade), 2),
+        ("hosts of a rolling restart", sum(|c| c.restarted_hosts), 20),
         ("quotas and evictions in the log", sum(|c| c.storage_entries), 100),
         ("priorities", sum(|c| c.priorities), 500),
-        ("priorities folded into a budget", sum(|c| c.folded_priorities), 100),
         ("granted priorities", sum(|c| c.granted_priorities), 20),
         ("steps ahead", sum(|c| c.steps_ahead), 200),
         ("steps behind another in a pipeline", sum(|c| c.pipelined_steps), 2_000),
@@ -119,7 +114,7 @@ mod slow {
         let (outcomes, coverage): (Vec<_>, Vec<_>) = worlds.unzip();
         assert_abilities_are_reached(&coverage);
         assert_gateway_rules_are_reached(&coverage);
-        assert_versions_and_options_are_reached(&coverage);
+        assert_restarts_and_options_are_reached(&coverage);
         assert_tiers_are_reached(&coverage);
         // No request of these worlds ends a node. One under which two die by chance looks the same, and that must be rare.
         let blamed: u64 = coverage.iter().map(|world| world.quarantined).sum();

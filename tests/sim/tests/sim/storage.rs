@@ -1,6 +1,6 @@
 //! The storage driver alone, over the simulated file system.
 
-use millrace_core::tier::Medium;
+use millrace_scheduler::tier::Medium;
 use millrace_sim::{storage_crashes, storage_losses, storage_shares};
 
 fn survives_crashes(medium: Medium, drives: usize) {

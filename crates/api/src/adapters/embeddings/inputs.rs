@@ -3,7 +3,7 @@
 //! That library cuts a text at the model's length. Texts that differ only after it would get equal vectors, so only a request cuts here.
 
 use millrace_checkpoint::{EmbeddingConfig, EmbeddingInput, TextCodec};
-use millrace_core::ids::TokenId;
+use millrace_types::ids::TokenId;
 use serde_json::{Value, json};
 
 use crate::adapters::chat::with_template_fields;

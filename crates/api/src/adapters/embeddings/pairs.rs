@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use millrace_checkpoint::{ChatOptions, Reranker, TextCodec};
-use millrace_core::ids::TokenId;
+use millrace_types::ids::TokenId;
 use serde_json::{Value, json};
 
 use super::tokenize_all;
@@ -128,8 +128,11 @@ impl<'a> PairEncoder<'a> {
             Form::Template => {
                 let system = self.instruction.as_deref().map(|text| ("system", Cow::from(text)));
                 let messages = system.into_iter().chain([("query", self.escaped(query)), ("document", self.escaped(document))]);
-                let mut options = ChatOptions::default();
-                (options.add_generation_prompt, options.kwargs) = (self.model.add_generation_prompt, Some(&self.kwargs));
+                let options = ChatOptions {
+                    add_generation_prompt: self.model.add_generation_prompt,
+                    kwargs: Some(&self.kwargs),
+                    ..ChatOptions::default()
+                };
                 let messages = messages.map(|(role, content)| json!({"role": role, "content": content}));
                 Ok(self.codec.render_verbatim(messages.collect(), &options)?)
             }

@@ -3,7 +3,7 @@
 //! An embedding model scores a pair by the cosine of its two embeddings. A decoder reranker reads both texts in one prompt.
 
 use millrace_checkpoint::{EmbeddingConfig, Reranker};
-use millrace_core::ids::TokenId;
+use millrace_types::ids::TokenId;
 use serde_json::{Value, json};
 
 use super::inputs::Encoder;
@@ -20,7 +20,6 @@ const SIDES: [[&str; 2]; 4] = [["queries", "documents"], ["queries", "items"], [
 
 /// Which route a request came to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum ScoreRoute {
     /// One query; the documents come back sorted.
     Rerank,
@@ -30,7 +29,6 @@ pub enum ScoreRoute {
 
 /// How a model scores.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub enum Scorer {
     /// The inputs are the queries and then the documents. Each gives its pooled state.
     Cosine(EmbeddingConfig),
@@ -39,7 +37,6 @@ pub enum Scorer {
 }
 
 /// A validated request.
-#[non_exhaustive]
 pub struct ScoreRequest {
     /// The prompts. None is empty or longer than the context.
     pub inputs: Vec<Vec<TokenId>>,

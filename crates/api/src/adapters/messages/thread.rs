@@ -25,7 +25,6 @@ const SHARED_BYTES_MIN: usize = 2 << 10;
 const BILLING_HEADER: &str = "x-anthropic-billing-header";
 
 /// A request that creates or continues a thread.
-#[non_exhaustive]
 pub struct Request {
     /// The message that it continues.
     pub previous: Option<ResponseId>,

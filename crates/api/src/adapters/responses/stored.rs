@@ -75,7 +75,6 @@ impl TryFrom<String> for ResponseId {
 
 /// An input item of a request.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Item {
     /// A line without its line feed; empty while it is a reference.
     pub json: Bytes,
@@ -158,7 +157,6 @@ fn complete_part(part: &mut Object, is_assistant: bool) {
 }
 
 /// What a request asks of the store.
-#[non_exhaustive]
 pub struct Request {
     /// Its response is to be stored.
     pub store: bool,
@@ -232,7 +230,6 @@ impl Request {
 
 /// A finished response, as it is stored.
 #[derive(Clone)]
-#[non_exhaustive]
 pub struct Finished {
     /// The response object.
     pub json: Bytes,

@@ -47,14 +47,14 @@ fn float(number: &Number) -> f64 {
 }
 
 impl<'s> Numbers<'s> {
-    pub fn raise_min(&mut self, bound: Bound<'s>) {
+    pub(crate) fn raise_min(&mut self, bound: Bound<'s>) {
         let key = |bound: Bound<'_>| (float(bound.value), bound.is_exclusive);
         if self.min.is_none_or(|min| key(bound) > key(min)) {
             self.min = Some(bound);
         }
     }
 
-    pub fn lower_max(&mut self, bound: Bound<'s>) {
+    pub(crate) fn lower_max(&mut self, bound: Bound<'s>) {
         let key = |bound: Bound<'_>| (float(bound.value), !bound.is_exclusive);
         if self.max.is_none_or(|max| key(bound) < key(max)) {
             self.max = Some(bound);

@@ -90,7 +90,7 @@ impl Member {
 
 impl Rules {
     /// The whole grammar.
-    pub fn with_start(&self, start: &str) -> String {
+    pub(crate) fn with_start(&self, start: &str) -> String {
         format!("start: {start}\n{}", self.lines.concat())
     }
 
@@ -102,7 +102,7 @@ impl Rules {
         self.named("r", "", body)
     }
 
-    pub fn lazy(&mut self, body: &str) -> String {
+    pub(crate) fn lazy(&mut self, body: &str) -> String {
         self.named("r", "[lazy]", body)
     }
 
@@ -112,7 +112,7 @@ impl Rules {
     }
 
     /// As [`Self::rule`], but one for all equal bodies.
-    pub fn shared_rule(&mut self, body: &str) -> String {
+    pub(crate) fn shared_rule(&mut self, body: &str) -> String {
         self.remembered(format!("rule {body}"), |rules| rules.rule(body))
     }
 
@@ -241,7 +241,7 @@ impl Rules {
 
 impl Members<'_> {
     /// Up to this number, what may follow depends on how many named members are written.
-    pub fn counted_max(&self) -> u32 {
+    pub(crate) fn counted_max(&self) -> u32 {
         let total = self.named.len() as u32;
         match self.count.max {
             Some(max) if max < total || !self.others.is_empty() => total.min(max + 1),

@@ -118,7 +118,7 @@ impl<'a, 's> Values<'a, 's> {
     }
 
     /// The expression of a tool's arguments as one object.
-    pub fn arguments_as_object(&mut self) -> Result<String, String> {
+    pub(crate) fn arguments_as_object(&mut self) -> Result<String, String> {
         self.write(|values| {
             let mut objects = values.required(&[values.document.root])?;
             objects.retain(|alternative| matches!(alternative, Alternative::Rule(_, OBJECT_START)));

@@ -15,7 +15,7 @@ struct GemmaMarkup<'a> {
 
 impl JsonObject {
     /// Whether the next step is [`Self::verbatim_value`].
-    pub fn is_in_verbatim_value(&self) -> bool {
+    pub(crate) fn is_in_verbatim_value(&self) -> bool {
         self.at == At::Verbatim { is_key: false }
     }
 

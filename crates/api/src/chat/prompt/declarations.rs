@@ -63,8 +63,7 @@ impl Declarations<'_> {
     /// The prompt of a short chat with these tools, so that the result does not depend on the request's messages.
     fn render_alone(&self, tools: &[Value]) -> Option<String> {
         let tools = completed(tools);
-        let mut options = ChatOptions::default();
-        options.tools = &tools;
+        let options = ChatOptions { tools: &tools, ..ChatOptions::default() };
         self.text.render_chat_with(&json!([{"role": "user", "content": "Hi"}]), &options).ok()
     }
 

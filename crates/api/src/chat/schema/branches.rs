@@ -32,12 +32,12 @@ pub(in crate::chat) struct Types(u8);
 
 impl Types {
     pub const NULL: Self = Self(1);
-    pub const BOOLEAN: Self = Self(2);
-    pub const INTEGER: Self = Self(4);
-    pub const FRACTION: Self = Self(8);
-    pub const STRING: Self = Self(16);
-    pub const ARRAY: Self = Self(32);
-    pub const OBJECT: Self = Self(64);
+    pub(crate) const BOOLEAN: Self = Self(2);
+    pub(crate) const INTEGER: Self = Self(4);
+    pub(crate) const FRACTION: Self = Self(8);
+    pub(crate) const STRING: Self = Self(16);
+    pub(crate) const ARRAY: Self = Self(32);
+    pub(crate) const OBJECT: Self = Self(64);
     const ALL: Self = Self(127);
 
     /// Whether the two have a type in common.
@@ -104,7 +104,7 @@ impl<'s> Branch<'s> {
         self.each(keyword).next().is_some()
     }
 
-    pub fn is_option_of_one_of(&self) -> bool {
+    pub(crate) fn is_option_of_one_of(&self) -> bool {
         !self.exclusive.is_empty()
     }
 
@@ -163,7 +163,7 @@ impl<'s> Document<'s> {
     }
 
     /// A strict document fails at something that cannot be enforced, and any other goes on without it.
-    pub fn unenforced(&self, what: impl FnOnce() -> String) -> Result<(), String> {
+    pub(crate) fn unenforced(&self, what: impl FnOnce() -> String) -> Result<(), String> {
         if self.is_strict { Err(what()) } else { Ok(()) }
     }
 

@@ -89,7 +89,7 @@ impl Language {
     }
 
     /// Whether it surely has a string, so that no search is needed.
-    pub fn is_surely_inhabited(&self) -> bool {
+    pub(crate) fn is_surely_inhabited(&self) -> bool {
         match self {
             Self::Regex(hir) => hir.properties().minimum_len().is_some(),
             Self::Concat(parts) => parts.iter().all(Self::is_surely_inhabited),
@@ -101,7 +101,7 @@ impl Language {
     }
 
     /// Its automaton, or `None` if finding one of its strings is too much work.
-    pub fn automaton(&self) -> Option<Regex> {
+    pub(crate) fn automaton(&self) -> Option<Regex> {
         let mut builder = RegexBuilder::new();
         let expression = builder.mk(&self.ast()).ok()?;
         builder.into_regex_limited(expression, SEARCH_FUEL).ok()

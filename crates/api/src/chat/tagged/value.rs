@@ -46,7 +46,7 @@ impl TaggedValue {
         Self { types, state, held: String::new() }
     }
 
-    pub fn is_scalar(&self) -> bool {
+    pub(crate) fn is_scalar(&self) -> bool {
         self.types.is_scalar()
     }
 

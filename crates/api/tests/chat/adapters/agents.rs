@@ -1,13 +1,13 @@
 //! What coding agents send, and how each API reports what their models write.
 
-use millrace_api::adapters::{Answer, Api, Head};
+use millrace_api::adapters::{Accepted, Answer, Api, Head};
 use millrace_api::error::ApiError;
-use millrace_api::generation::{Accepted, Context};
+use millrace_api::generation::Context;
 use millrace_api::request::Rules;
 use millrace_api::transcript::Transcript;
 use millrace_checkpoint::Checkpoint;
 use millrace_control::types::FailureKind;
-use millrace_core::message::{Logprobs, Scores};
+use millrace_types::message::{Logprobs, Scores};
 use serde_json::{Value, json};
 use std::sync::LazyLock;
 
@@ -20,7 +20,7 @@ static MODEL: LazyLock<Checkpoint> = LazyLock::new(|| model_with(TEMPLATE, &[]))
 
 fn accept(api: Api, body: &Value) -> Result<Accepted, ApiError> {
     let rules = Rules { checkpoint: &MODEL, model: "m", answer_max: 0, tokens_max: 1 << 20 };
-    api.accept(&Context { takes_options: true, ..rules.into() }, body.as_object().unwrap())
+    api.accept(&Context::from(rules), body.as_object().unwrap())
 }
 
 fn refusal(api: Api, body: &Value) -> String {
@@ -36,8 +36,7 @@ fn respond(api: Api, body: &Value, output: &str) -> (Value, Vec<Value>) {
     let head = Head { id: 7, created: 1, model: "m".into() };
     let ((generation, mut whole), (_, mut stream)) = (accept(api, body).unwrap(), accept(api, body).unwrap());
     let mut transcript = Transcript::new(&MODEL, &generation, 0);
-    let mut scores = Scores::default();
-    scores.token = generation.extras.options.logits.logprobs.map(|_| Logprobs::default());
+    let scores = Scores { token: generation.extras.options.logits.logprobs.map(|_| Logprobs::default()), ..Scores::default() };
     let ids = MODEL.text.as_ref().unwrap().encode_bare(&format!("{output}</s>")).unwrap();
     let tokens: Vec<_> =
         ids.into_iter().map_while(|id| (!transcript.is_over()).then(|| transcript.token(id, scores.clone()))).collect();

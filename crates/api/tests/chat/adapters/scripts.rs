@@ -1,7 +1,7 @@
 //! Text whose characters take several tokens.
 
 use millrace_api::adapters::tokenize;
-use millrace_core::message::{Logprobs, Scores};
+use millrace_types::message::{Logprobs, Scores};
 
 use super::*;
 use crate::DEMO;
@@ -11,10 +11,8 @@ fn echo(model: &Checkpoint, mut body: Value) -> Value {
     (body["echo"], body["max_tokens"], body["logprobs"]) = (true.into(), 0.into(), 1.into());
     let (generation, mut writer) = accept(model, Api::Completions, &body);
     let fragment = model.text.as_ref().unwrap().encode_bare("磨").unwrap()[0];
-    let mut logprobs = Logprobs::default();
-    (logprobs.logprob, logprobs.top) = (-7.0, vec![(fragment, -2.0)]);
-    let mut scores = Scores::default();
-    scores.prompt = vec![logprobs; generation.prompts[0].len() - 1];
+    let logprobs = Logprobs { logprob: -7.0, top: vec![(fragment, -2.0)], ..Logprobs::default() };
+    let scores = Scores { prompt: vec![logprobs; generation.prompts[0].len() - 1], ..Scores::default() };
     let mut transcript = Transcript::new(model, &generation, 0);
     let (tokens, end) = (vec![transcript.token(fragment, scores)], transcript.end());
     let (head, counts) = (Head { id: 7, created: 1, model: "m".into() }, end.counts);

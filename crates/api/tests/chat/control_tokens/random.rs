@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use millrace_api::adapters::Api;
 use millrace_checkpoint::Checkpoint;
-use millrace_core::sampling::mix;
+use millrace_types::sampling::mix;
 use serde_json::{Value, json};
 
 use super::{OPEN_TAGS, SHOWS_ALL, context, sanitizing, tokens, unmarked};

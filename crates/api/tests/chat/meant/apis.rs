@@ -27,7 +27,7 @@ fn request(api: Api) -> Value {
 /// The whole response and the events of its stream. An `output` without `</s>` ends at the output limit.
 fn respond(model: &Checkpoint, api: Api, body: &Value, output: &str) -> (Value, Vec<Value>) {
     let rules = Rules { checkpoint: model, model: "m", answer_max: 0, tokens_max: 1 << 20 };
-    let context = Context { takes_options: true, ..rules.into() };
+    let context = Context::from(rules);
     let head = Head { id: 7, created: 1, model: "m".into() };
     let (generation, mut whole) = api.accept(&context, body.as_object().unwrap()).unwrap();
     let (_, mut stream) = api.accept(&context, body.as_object().unwrap()).unwrap();

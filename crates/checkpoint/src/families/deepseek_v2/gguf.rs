@@ -5,7 +5,7 @@ use crate::gguf_model::Keys;
 use crate::gguf_parts::{self, SIGMOID, SOFTMAX, has_tensor};
 use crate::names::{part_of, transposed};
 use crate::weights::Slot;
-use crate::{Attention, AttentionKind, Experts, Extras, Groups, LATENT_NORM_EPS, Latent, ModelConfig, Router, Score};
+use crate::{Attention, AttentionKind, Experts, Groups, LATENT_NORM_EPS, Latent, ModelConfig, Router, Score};
 
 pub(in crate::families) const V2: GgufFamily = GgufFamily {
     name: "deepseek2",
@@ -24,7 +24,7 @@ fn has_score_bias(keys: &Keys<'_>) -> bool {
     has_tensor(keys, "exp_probs_b.bias")
 }
 
-fn attention(keys: &Keys<'_>, layers: usize) -> Result<Attention> {
+fn attention(keys: &Keys<'_>) -> Result<Attention> {
     // In newer files the keys without `_mla` describe the latent, as one KV head.
     let length = |key: &str| -> Result<usize> {
         let older = keys.needed(key)?;
@@ -45,8 +45,7 @@ fn attention(keys: &Keys<'_>, layers: usize) -> Result<Attention> {
         value_dim: length("attention.value_length")?,
         pairs: true,
     };
-    let (kind, scale) = (AttentionKind::Latent(latent), (query_dim as f64).powf(-0.5));
-    Ok(Attention { heads, kind, qkv_bias: false, output_bias: false, scale, windows: vec![None; layers] })
+    Ok(Attention::new(heads, AttentionKind::Latent(latent)))
 }
 
 fn experts(keys: &Keys<'_>) -> Result<Experts> {
@@ -83,15 +82,16 @@ fn published_groups(layers: usize, experts: usize, best: usize) -> Option<Groups
     }
 }
 
-fn complete(keys: &Keys<'_>, config: &mut ModelConfig) -> Result<Extras> {
+fn complete(keys: &Keys<'_>, config: &mut ModelConfig) -> Result<()> {
     // The published models have the same `mscale` for all dimensions as for the rotary ones.
     config.attention.scale *= gguf_parts::apply_mscale(keys, config, 0.1, |all_dim| all_dim)?.powi(2);
     let is_own_eps = config.norm.eps as f32 != LATENT_NORM_EPS as f32;
-    Ok(Extras { latent_norm_eps: is_own_eps.then_some(config.norm.eps), ..Extras::default() })
+    config.attention.latent_norm_eps = is_own_eps.then_some(config.norm.eps);
+    Ok(())
 }
 
 /// The converter splits `kv_b_proj` into keys, which it transposes, and values. Each head's two matrices become its pieces again.
-fn kv_up_by_head(config: &ModelConfig, _: &Extras, name: &str, slot: &Slot) -> Option<Vec<(String, Slot)>> {
+fn kv_up_by_head(config: &ModelConfig, name: &str, slot: &Slot) -> Option<Vec<(String, Slot)>> {
     let (module, is_key) = match name.strip_suffix(".k_b_proj.weight") {
         Some(module) => (module, true),
         None => (name.strip_suffix(".v_b_proj.weight")?, false),

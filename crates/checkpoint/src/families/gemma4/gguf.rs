@@ -4,7 +4,7 @@ use crate::directory_parts::Heads;
 use crate::families::{GgufFamily, Result};
 use crate::gguf_model::Keys;
 use crate::gguf_parts::{self, layers_with};
-use crate::{Activation, AttentionKind, CheckpointError, Extras, Grouped, LayerTable, ModelConfig, Rope, Scaling};
+use crate::{Activation, AttentionKind, CheckpointError, Grouped, LayerTable, ModelConfig, Rope, Scaling};
 
 pub(super) const FAMILY: GgufFamily = GgufFamily {
     name: "gemma4",
@@ -40,59 +40,47 @@ pub(super) const FAMILY: GgufFamily = GgufFamily {
 
 const LAYER_TABLE: &str = "per_layer_token_embd.weight";
 
-fn complete(keys: &Keys<'_>, config: &mut ModelConfig) -> Result<Extras> {
+fn complete(keys: &Keys<'_>, config: &mut ModelConfig) -> Result<()> {
     gguf_parts::apply_window_pattern(keys, config, super::FULL_PERIOD)?;
     config.attention.scale = 1.0;
+    config.attention.value_norm = true;
+    config.attention.window_heads = window_heads(keys, config)?;
+    config.embedding_scale = Some((config.hidden_size as f64).sqrt());
+    config.logit_softcap = keys.float("final_logit_softcapping")?.filter(|&cap| cap != 0.0);
+    config.norm.sandwich = true;
+    config.mlp.activation = Activation::Gelu;
+    config.layer_scales = true;
+    config.layer_table = layer_table(keys, config)?;
+    let window_rope = Rope { theta: keys.float("rope.freq_base_swa")?.unwrap_or(10_000.0), scaling: Scaling::Plain };
+    config.window_rope = config.has_windows().then_some(window_rope);
     if let Some(experts) = &mut config.experts {
         experts.shared_width = config.mlp.width;
+        experts.is_branch = true;
     }
 
-    let layers = config.layers;
-    let with_values = layers_with(keys, "attn_v.weight", layers);
-    let mut keys_as_values = layers_with(keys, "attn_k.weight", layers);
-    keys_as_values.retain(|layer| !with_values.contains(layer));
-    let widths = keys.by_layer("feed_forward_length", layers)?.unwrap_or_default();
-    let has_windows = config.attention.windows.iter().any(Option::is_some);
-    let window_rope = Rope { theta: keys.float("rope.freq_base_swa")?.unwrap_or(10_000.0), scaling: Scaling::Plain };
+    let count = config.layers.len();
+    let with_keys = layers_with(keys, "attn_k.weight", count);
+    let with_values = layers_with(keys, "attn_v.weight", count);
+    let widths = keys.by_layer("feed_forward_length", count)?;
+    for (index, layer) in config.layers.iter_mut().enumerate() {
+        layer.keys_as_values = with_keys.contains(&index) && !with_values.contains(&index);
+        layer.double_mlp = widths.as_ref().is_some_and(|widths| widths[index] != config.mlp.width);
+    }
 
-    Ok(Extras {
-        embedding_scale: Some((config.hidden_size as f64).sqrt()),
-        logit_softcap: keys.float("final_logit_softcapping")?.filter(|&cap| cap != 0.0),
-        sandwich_norms: true,
-        activation: Activation::Gelu,
-        value_norm: true,
-        layer_scales: true,
-        keys_as_values,
-        window_heads: window_heads(keys, config)?,
-        window_rope: has_windows.then_some(window_rope),
-        shared_kv_layers: shared_kv_layers(keys, config)?,
-        double_mlp_layers: (0..widths.len()).filter(|layer| widths[*layer] != config.mlp.width).collect(),
-        expert_branch: config.experts.is_some(),
-        layer_table: layer_table(keys, config)?,
-        ..Extras::default()
-    })
+    let key = "attention.shared_kv_layers";
+    let shared = keys.count(key)?.unwrap_or(0);
+    super::share_kv(&mut config.layers, shared).map_err(|reason| CheckpointError::malformed(keys.gguf.file, keys.name(key), reason))
 }
 
 /// The heads of the sliding layers, where they differ. The keys without `_swa` describe the layers with full attention.
 fn window_heads(keys: &Keys<'_>, config: &ModelConfig) -> Result<Option<Grouped>> {
     let AttentionKind::Grouped(full) = &config.attention.kind else { unreachable!("`Heads` makes grouped attention") };
-    let Some(first) = config.attention.windows.iter().position(Option::is_some) else { return Ok(None) };
+    let Some(first) = config.layers.iter().position(|layer| layer.window.is_some()) else { return Ok(None) };
     let head_dim = keys.count("attention.key_length_swa")?.unwrap_or(full.head_dim);
     keys.only("attention.value_length_swa", head_dim)?;
     keys.only("rope.dimension_count_swa", head_dim)?;
-    let kv_heads = keys.by_layer("attention.head_count_kv", config.layers)?.map_or(full.kv_heads, |counts| counts[first]);
+    let kv_heads = keys.by_layer("attention.head_count_kv", config.layers.len())?.map_or(full.kv_heads, |counts| counts[first]);
     Ok(Some(Grouped { kv_heads, head_dim, ..*full }).filter(|sliding| sliding != full))
-}
-
-fn shared_kv_layers(keys: &Keys<'_>, config: &ModelConfig) -> Result<usize> {
-    let key = "attention.shared_kv_layers";
-    let shared = keys.count(key)?.unwrap_or(0);
-    let (own, sharing) = config.attention.windows.split_at(config.layers.saturating_sub(shared));
-    if sharing.iter().any(|window| !own.contains(window)) {
-        let reason = format!("{shared} leaves a layer type without a layer that has KV");
-        return Err(CheckpointError::malformed(keys.gguf.file, keys.name(key), reason));
-    }
-    Ok(shared)
 }
 
 fn layer_table(keys: &Keys<'_>, config: &ModelConfig) -> Result<Option<LayerTable>> {

@@ -31,7 +31,6 @@ pub(super) type Digest = [u8; 32];
 
 /// The digests in a cluster's [`ModelIdentity`](millrace_types::message::ModelIdentity).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Agreed {
     /// Of the weights and the config.
     pub weights: [u8; 32],

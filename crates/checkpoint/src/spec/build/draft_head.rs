@@ -1,8 +1,8 @@
 //! Names and shapes of a draft head's weights. Its layers and its final norm are named as those of a model.
 
 use super::{IDENTITY_EPS, Module, linear, model};
+use crate::ModelConfig;
 use crate::spec::{Cache, Combine, HeadInput, HeadSpec, Linear, Mixer, ModelSpec, Values};
-use crate::{Extras, ModelConfig};
 
 /// What an EAGLE-3 head has beside a layer of Llama or Qwen3.
 pub(crate) struct Eagle3 {
@@ -17,29 +17,29 @@ pub(crate) struct Eagle3 {
 }
 
 impl HeadSpec {
-    /// `config` and `extras` describe the head's layers, which follow those of `served`.
-    pub(crate) fn mtp(config: &ModelConfig, extras: &Extras, served: &ModelConfig) -> Self {
-        let (root, hidden) = (Module { config, extras, prefix: String::new() }, config.hidden_size);
-        let (combine, input) = match extras.streams {
+    /// `config` describes the head's layers, which follow those of `served`.
+    pub(crate) fn mtp(config: &ModelConfig, served: &ModelConfig) -> Self {
+        let (root, hidden) = (Module { config, prefix: String::new() }, config.hidden_size);
+        let (combine, input) = match config.streams {
             Some(_) => (Combine::Streams, HeadInput::Summed(["e_proj", "h_proj"].map(|name| root.to_hidden(name, hidden)))),
             None => (Combine::FinalNorm, HeadInput::Projected(root.to_hidden("eh_proj", 2 * hidden))),
         };
         Self {
-            decoder: decoder(config, extras),
+            decoder: decoder(config),
             has_embedding: false,
-            taps: vec![served.layers],
+            taps: vec![served.layers.len()],
             combine,
             embedding_norm: root.norm("enorm"),
             hidden_norm: root.norm("hnorm"),
             input,
-            recycles_norm: extras.streams.is_none(),
+            recycles_norm: config.streams.is_none(),
             token_ids: Vec::new(),
         }
     }
 
-    pub(crate) fn eagle3(config: &ModelConfig, extras: &Extras, own: Eagle3, served: (&ModelConfig, &Extras)) -> Self {
-        let (root, both) = (Module { config, extras, prefix: String::new() }, 2 * config.hidden_size);
-        let mut decoder = decoder(config, extras);
+    pub(crate) fn eagle3(config: &ModelConfig, own: Eagle3, served: &ModelConfig) -> Self {
+        let (root, both) = (Module { config, prefix: String::new() }, 2 * config.hidden_size);
+        let mut decoder = decoder(config);
         let layer = &mut decoder.layers[0];
         let identity = root.constant_norm("identity", both, (IDENTITY_EPS.sqrt(), IDENTITY_EPS.into()));
         let embedding_norm = std::mem::replace(&mut layer.input_norm, identity);
@@ -53,7 +53,7 @@ impl HeadSpec {
             decoder,
             has_embedding: own.has_embedding,
             combine: own.taps.as_ref().map_or(Combine::FinalNorm, |taps| root.combine(&own, taps.len(), served)),
-            taps: own.taps.unwrap_or(vec![served.0.layers]),
+            taps: own.taps.unwrap_or(vec![served.layers.len()]),
             embedding_norm,
             hidden_norm: root.norm("model.layers.0.hidden_norm"),
             input: HeadInput::Concatenated { normed_residual: own.norm_before_residual },
@@ -64,8 +64,8 @@ impl HeadSpec {
 }
 
 /// A head's pages stay as long as their block, also if it reads only a window of them.
-fn decoder(config: &ModelConfig, extras: &Extras) -> ModelSpec {
-    let mut decoder = model(config, extras);
+fn decoder(config: &ModelConfig) -> ModelSpec {
+    let mut decoder = model(config);
     decoder.attention.first_position = 1;
     for layer in &mut decoder.layers {
         layer.window = None;
@@ -83,11 +83,11 @@ impl Module<'_> {
         linear([self.replicated(&format!("{name}.weight"), &[self.config.hidden_size, columns])], false)
     }
 
-    fn combine(&self, own: &Eagle3, taps: usize, (served, extras): (&ModelConfig, &Extras)) -> Combine {
+    fn combine(&self, own: &Eagle3, taps: usize, served: &ModelConfig) -> Combine {
         let (width, eps) = (served.hidden_size, self.config.norm.eps);
         let mut projection = self.to_hidden("fc", taps * width);
         // The model keeps its hidden state divided by this, which a norm does not notice.
-        if let Some(scale) = extras.residual_scale.filter(|_| !own.norm_before_fc && !own.fc_norm) {
+        if let Some(scale) = served.residual_scale.filter(|_| !own.norm_before_fc && !own.fc_norm) {
             projection.weights[0].values = Values::Scaled((scale as f32).to_bits());
         }
         Combine::Projection {

@@ -2,26 +2,26 @@
 
 use super::recurrent::single_channels;
 use super::{Module, linear};
-use crate::GatedStreams;
 use crate::spec::{NgramInput, Norm, StreamGate, StreamGates};
+use crate::{GatedStreams, LayerConfig};
 
 impl Module<'_> {
     /// Of the module `model`.
     pub(super) fn model_stream_gates(&self) -> Option<StreamGates> {
-        let streams = self.extras.gated_streams?;
+        let streams = self.config.gated_streams?;
         Some(StreamGates { count: streams.count, head: self.child("hyper_connection_mixer").input_gate(streams) })
     }
 
     /// Of a layer: around its mixer, and around its MLP.
     pub(super) fn layer_stream_gates(&self) -> Option<Box<[StreamGate; 2]>> {
-        let streams = self.extras.gated_streams?;
+        let streams = self.config.gated_streams?;
         Some(Box::new(["attn_hyper_connection", "mlp_hyper_connection"].map(|name| self.child(name).stream_gate(streams))))
     }
 
     /// `None` if the layer has no n-gram embeddings.
-    pub(super) fn ngram_input(&self, layer: usize) -> Option<Box<NgramInput>> {
-        let (ngrams, streams) = self.extras.ngram_embeddings.as_ref().zip(self.extras.gated_streams)?;
-        let index = ngrams.layers.iter().position(|own| *own == layer)?;
+    pub(super) fn ngram_input(&self, layer: &LayerConfig) -> Option<Box<NgramInput>> {
+        let (ngrams, streams) = self.config.ngram_embeddings.as_ref().zip(self.config.gated_streams)?;
+        let index = layer.ngram_table?;
         let head_rows = &ngrams.head_rows[index];
         let rows = head_rows.iter().sum::<usize>().next_multiple_of(ngrams.rows_multiple);
         let table = self.replicated("ple_embedding.ngram_embedding.weight", &[rows, ngrams.head_dim]);

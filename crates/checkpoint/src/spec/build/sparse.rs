@@ -5,16 +5,16 @@ use crate::spec::{
     Attention, CompressedKeys, Compressor, GatedPool, HyperConnections, IndexKeys, Indexer, Linear, MeanIndexer, Mixer, Mla, Moe,
     Norm, Part, SparseAttention, SparseHeads, SparseKeys, StreamMix, Unit, Values, Weight,
 };
-use crate::{AttentionKind, Compress, Compression, Experts, Indexing, LATENT_NORM_EPS, Latent};
+use crate::{AttentionKind, Compress, Compression, Experts, Indexing, LATENT_NORM_EPS, Latent, LayerConfig};
 
 impl Module<'_> {
     /// The mixer and the output projection of a layer, if the model's attention is sparse.
-    pub(super) fn sparse_attention(&self, layer: usize) -> Option<(Mixer, Linear)> {
-        let (AttentionKind::Latent(latent), Some(indexing)) = (&self.config.attention.kind, &self.extras.indexing) else {
+    pub(super) fn sparse_attention(&self, layer: &LayerConfig) -> Option<(Mixer, Linear)> {
+        let (AttentionKind::Latent(latent), Some(indexing)) = (&self.config.attention.kind, &self.config.attention.indexing) else {
             return None;
         };
-        let (attention, output) = match &self.extras.compression {
-            Some(compression) => self.compressed_attention(latent, (compression, compression.layers[layer]), indexing),
+        let (attention, output) = match &self.config.attention.compression {
+            Some(compression) => self.compressed_attention(latent, (compression, layer.compress), indexing),
             None => (
                 self.indexed_mla(self.mla(latent), indexing, layer),
                 linear([self.output("o_proj.weight", &[self.query_heads(latent.value_dim)])], self.config.attention.output_bias),
@@ -23,7 +23,7 @@ impl Module<'_> {
         Some((Mixer::Sparse(Box::new(attention)), output))
     }
 
-    fn indexed_mla(&self, mla: Mla, indexing: &Indexing, layer: usize) -> SparseAttention {
+    fn indexed_mla(&self, mla: Mla, indexing: &Indexing, layer: &LayerConfig) -> SparseAttention {
         let Mla { heads, shape, down, query_up, kv_norm, kv_up, .. } = mla;
         let (query_norm, query_up) = query_up.expect("an indexer reads the queries' latent");
         let (own, dim) = (self.child("indexer"), indexing.head_dim);
@@ -41,7 +41,7 @@ impl Module<'_> {
         SparseAttention {
             top_k: self.top_k(),
             group: indexing.pool.unwrap_or(1),
-            indexer: (!indexing.shared_layers.contains(&layer)).then_some(indexer),
+            indexer: (!layer.shares_indexer).then_some(indexer),
             keys: SparseKeys::Latent(kv_up),
             heads,
             shape,
@@ -129,19 +129,19 @@ impl Module<'_> {
     }
 
     fn top_k(&self) -> Option<usize> {
-        self.extras.indexing.as_ref().map(|indexing| indexing.top_k.min(self.config.max_positions))
+        self.config.attention.indexing.as_ref().map(|indexing| indexing.top_k.min(self.config.max_positions))
     }
 
     /// [`ModelSpec::shared_top_k`](crate::ModelSpec::shared_top_k).
     pub(super) fn shared_top_k(&self) -> Option<usize> {
-        self.top_k().filter(|_| self.extras.indexing.iter().any(|indexing| !indexing.shared_layers.is_empty()))
+        self.top_k().filter(|_| self.config.layers.iter().any(|layer| layer.shares_indexer))
     }
 
     /// Of the module `model`.
     pub(super) fn hyper_connections(&self) -> Option<HyperConnections> {
-        let (shape, norm_eps) = (self.extras.streams?, self.config.norm.eps);
+        let (shape, norm_eps) = (self.config.streams?, self.config.norm.eps);
         let mut head = self.stream_mix("hc_head.hc_", shape.count, &[shape.count]);
-        if self.extras.mean_of_streams {
+        if self.config.mean_of_streams {
             for weight in [&mut head.projection, &mut head.scale, &mut head.bias] {
                 weight.values = Values::Constant(0f32.to_bits());
             }
@@ -152,13 +152,13 @@ impl Module<'_> {
     /// How many times too large the input of the final norm is. For the mean of the streams, a head of zeros weighs each with
     /// `sigmoid(0) + eps`, which the norm does not notice if its epsilon is multiplied by the square of this.
     pub(super) fn merged_scale(&self) -> f64 {
-        let streams = self.extras.streams.filter(|_| self.extras.mean_of_streams);
+        let streams = self.config.streams.filter(|_| self.config.mean_of_streams);
         streams.map_or(1.0, |streams| (0.5 + streams.eps) * streams.count as f64)
     }
 
     /// Of a layer: around its mixer, and around its MLP.
     pub(super) fn stream_mixes(&self) -> Option<[StreamMix; 2]> {
-        let count = self.extras.streams?.count;
+        let count = self.config.streams?.count;
         Some(["attn_hc.", "ffn_hc."].map(|prefix| self.stream_mix(prefix, count, &[count, count, count * count])))
     }
 

@@ -176,7 +176,7 @@ pub fn tiny_gguf() -> Gguf {
         .u32("tokenizer.ggml.bos_token_id", 259)
         .u32("tokenizer.ggml.eos_token_id", 2)
         .text("tokenizer.chat_template", "{% for m in messages %}{{ m.role + ': ' + m.content + eos_token }}{% endfor %}");
-    model.config.tensors().into_iter().fold(gguf, |gguf, (name, shape)| {
+    model.tensors().into_iter().fold(gguf, |gguf, (name, shape)| {
         let view = model.tensor(&name).expect("a tensor of the configuration");
         let bytes = match name.rsplit('.').nth(1) {
             Some("q_proj") => rows_in_pairs(&view.bytes, shape[0], 4),
@@ -251,7 +251,7 @@ pub fn use_all(model: &Checkpoint) {
     }
     model.fingerprint();
     if let Positions::Rotary(rope) = &model.config.positions {
-        rope.inverse_frequencies(model.extras().rotated(&model.config));
+        rope.inverse_frequencies(model.config.rotated());
     }
     assert!(model.kv_layout(KvDtype::Bf16, 16).cell_bytes() > 0);
     if let Some(text) = &model.text {

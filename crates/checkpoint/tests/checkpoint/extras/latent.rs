@@ -39,7 +39,7 @@ fn that_epsilon_is_in_the_fingerprint_where_it_changes_the_result() {
 fn yarn_does_not_sharpen_the_scores_of_mistral_small_4() {
     let config = json!({"architectures": ["Mistral3ForConditionalGeneration"], "text_config": {"model_type": "mistral4"}});
     let model = open(&config).unwrap();
-    let (spec, growth) = (model.spec(), model.extras().query_scale.unwrap());
+    let (spec, growth) = (model.spec(), model.config.attention.query_scale.unwrap());
     assert_eq!((spec.attention.scale, spec.ropes[0].scale, growth.beta, growth.period), (128f64.powf(-0.5), 1.0, 0.1, 8192));
     assert_eq!((spec.parameters() as f64 / 1e9).round(), 119.0);
 }

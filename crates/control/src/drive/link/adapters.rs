@@ -1,11 +1,10 @@
-//! Tells a node which adapters it must have copies of, and which have been removed (`millrace_core::adapter_copies`).
+//! Tells a node which adapters it must have copies of, and which have been removed (`millrace_adapters::keeper`).
 
 use std::time::{Duration, Instant};
 
-use millrace_core::cluster::{Cluster, Node};
-use millrace_core::ids::{Epoch, NodeId};
-use millrace_core::message::{Adapter, AdapterList, Frame, NodeDetails, WeightsSource};
-use millrace_core::version::Version;
+use millrace_cluster::cluster::{Cluster, Node};
+use millrace_types::ids::{Epoch, NodeId};
+use millrace_types::message::{Adapter, AdapterList, Frame, NodeDetails, WeightsSource};
 
 use super::NodeLink;
 
@@ -18,8 +17,6 @@ const SOURCE_BYTES_MAX: usize = 2048;
 /// What the node has said about adapters, and what it has been told.
 #[derive(Default)]
 pub(super) struct Adapters {
-    has_details: bool,
-    takes_indexes: bool,
     takes_list: bool,
     lacks_copies: bool,
     /// The log index up to which it has heard of removals.
@@ -32,9 +29,7 @@ pub(super) struct Adapters {
 
 impl Adapters {
     pub(super) fn hear(&mut self, details: &NodeDetails) {
-        self.has_details = true;
-        self.takes_indexes = details.shares_adapters;
-        self.takes_list = details.shares_adapters && details.copies_adapters;
+        self.takes_list = details.copies_adapters;
         self.lacks_copies = !details.missing_adapters.is_empty();
     }
 }
@@ -68,8 +63,8 @@ impl NodeLink {
     }
 
     pub(super) fn send_removed_adapters(&mut self, epoch: Epoch) {
-        // A node ignores a removal without an index, so the frame has to suit it.
-        if !self.adapters.has_details {
+        // The node's own adapters are exempt, and its details name them.
+        if !self.is_described {
             return;
         }
         let cluster = self.shared.gateway.cluster.read();
@@ -78,21 +73,16 @@ impl NodeLink {
         drop(cluster);
         self.adapters.removals_told = index;
 
-        if !removed.is_empty() && self.version >= Version::V6 {
+        if !removed.is_empty() {
             let declared = self.shared.gateway.nodes.details(&self.who.name, epoch).unwrap_or_default().adapters;
             removed.retain(|digest| declared.iter().all(|adapter| adapter.digest != *digest));
-            self.send(if self.adapters.takes_indexes {
-                Frame::AdaptersRemovedAt(removed, index)
-            } else {
-                Frame::AdaptersRemoved(removed)
-            });
+            self.send(Frame::AdaptersRemoved(removed, index));
         }
     }
 
     /// An adapter from the Hub needs no copy, since its commit does not change.
     fn adapter_list(&self, cluster: &Cluster, node: &Node) -> AdapterList {
-        let mut list = AdapterList::default();
-        list.index = cluster.applied();
+        let mut list = AdapterList { index: cluster.applied(), ..Default::default() };
         let model = self.served_name(node);
         let copied =
             cluster.adapters().iter().filter(|each| Some(each.model.as_str()) == model && each.adapter.source.starts_with('/'));
@@ -112,13 +102,6 @@ impl NodeLink {
         let is_peer =
             |other: &&Node| other.state.alive() && other.node != node.node && self.served_name(other) == self.served_name(node);
         let mut peers = Vec::from_iter(cluster.nodes().filter(is_peer));
-        let mut of_older_releases = Vec::new();
-        self.shared.gateway.nodes.each_details(&peers, |peer, details| {
-            if !details.shares_adapters {
-                of_older_releases.push(peer.node);
-            }
-        });
-        peers.retain(|peer| !of_older_releases.contains(&peer.node));
         peers.sort_by_key(|peer| peer.epoch);
         peers.truncate(PEERS_MAX);
 

@@ -4,10 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
-use millrace_core::cluster::Command;
-use millrace_core::ids::{Epoch, NodeId};
-use millrace_core::message::{Frame, Join, Message};
-use millrace_core::version::Version;
+use millrace_cluster::cluster::Command;
+use millrace_types::ids::{Epoch, NodeId};
+use millrace_types::message::{Frame, Join};
 use tracing::{debug, info};
 
 use super::{APPLY_TIMEOUT, Applied, LOG, LinkOutput, NodeLink};
@@ -25,7 +24,7 @@ pub(super) struct Joining {
 
 enum Awaits {
     /// Whether another replica serves the node's model. If none does, the node gets this refusal.
-    Replicas(Box<Message>),
+    Replicas(Box<Frame>),
     /// The creation of the default tenant. It comes first, so that a gateway with a usable node can also accept a request.
     DefaultTenant(Box<Join>),
     /// The log's answer to the join.
@@ -58,7 +57,7 @@ impl NodeLink {
             return;
         }
         let Some(permit) = Permit::acquire(&self.shared.joins) else {
-            return self.answer_join(Message::NotNow("too many joins at a time".into()));
+            return self.answer_join(Frame::NotNow("too many joins at a time".into()));
         };
         let gateway = &self.shared.gateway;
         let (awaits, output) = match refusal(gateway, now, &self.who, &join) {
@@ -90,7 +89,7 @@ impl NodeLink {
                 Awaits::Commit
             }
             _ => match told(answer) {
-                Message::Joined { node, epoch } => Awaits::Apply { node, epoch, until: now + APPLY_TIMEOUT },
+                Frame::Joined { node, epoch } => Awaits::Apply { node, epoch, until: now + APPLY_TIMEOUT },
                 other => return self.answer_join(other),
             },
         };
@@ -100,27 +99,27 @@ impl NodeLink {
     /// Sends the storage policy for a committed join, and only then tells the node that it is a member.
     pub(super) fn finish_join(&mut self, now: Instant) -> Applied {
         let Some(Joining { awaits: Awaits::Apply { node, epoch, until }, .. }) = self.joining else { return Applied::Yes };
-        if self.version >= Version::V3 && self.send_policy(node, epoch, None).is_none() && now < until {
+        if self.send_policy(node, epoch, None).is_none() && now < until {
             return Applied::NotYet;
         }
         self.joining = None;
         self.shared.gateway.nodes.joined(&self.who.name, self.id, (node, epoch));
         info!(target: LOG, node = self.who.name, number = %node, %epoch, "node joined");
         // This comes first, or the node would be ready for a moment.
-        if self.takes_standby && !self.shared.gateway.is_wanted(node, epoch) {
+        if self.is_described && !self.shared.gateway.is_wanted(node, epoch) {
             self.send(Frame::Standby(true));
         }
         self.announce_adapters(now, node, epoch);
-        self.answer_join(Message::Joined { node, epoch });
+        self.answer_join(Frame::Joined { node, epoch });
         Applied::Yes
     }
 
-    fn answer_join(&mut self, answer: Message) {
+    fn answer_join(&mut self, answer: Frame) {
         match &answer {
-            Message::JoinRefused { reason, retry } => {
+            Frame::JoinRefused { reason, retry } => {
                 self.outputs.push_back(LinkOutput::Refused { reason: reason.clone(), retry: *retry });
             }
-            Message::NotNow(reason) => debug!(target: LOG, node = self.who.name, reason, "node asked to retry its join"),
+            Frame::NotNow(reason) => debug!(target: LOG, node = self.who.name, reason, "node asked to retry its join"),
             _ => {}
         }
         self.send(answer);

@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use millrace_core::ids::{AttemptId, NodeId};
-use millrace_core::message::TokenOut;
+use millrace_types::ids::{AttemptId, NodeId};
+use millrace_types::message::TokenOut;
 
 /// An attempt's tokens that are reported at once. The second shows that it decodes.
 const FIRST_TOKENS: u32 = 2;
@@ -38,7 +38,7 @@ impl Streams {
         Some(stream.from)
     }
 
-    pub fn note_reported(&mut self, now: Instant, from: NodeId, token: &TokenOut) {
+    pub(crate) fn note_reported(&mut self, now: Instant, from: NodeId, token: &TokenOut) {
         let reported = self.0.remove(&token.attempt).map_or(0, |stream| stream.reported) + 1;
         if token.finish.is_none() {
             self.0.insert(token.attempt, Stream { from, reported, unreported: 0, newest: token.clone(), heard: now });
@@ -62,8 +62,8 @@ impl Streams {
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::ids::RequestId;
-    use millrace_core::message::Finish;
+    use millrace_types::ids::RequestId;
+    use millrace_types::message::Finish;
 
     use super::*;
 

@@ -2,8 +2,8 @@
 //!
 //! Shared storage has no index. If it does not answer a probe, the node reports all remaining blocks, also those that it never had.
 
-use millrace_core::message::{LoadEnd, LoadSource, ShortLoad};
-use millrace_core::planted::{TierBug, planted_tier};
+use millrace_types::message::{LoadEnd, LoadSource, ShortLoad};
+use millrace_types::planted::{Bug, planted};
 
 use super::{Case, Claim, Evidence};
 use crate::history::{Cause, History, Place, Reason};
@@ -85,7 +85,7 @@ impl Case<'_> {
 /// `None` for an end that says only that the source lacked the blocks.
 fn cause_of(end: LoadEnd) -> Option<Cause> {
     match end {
-        _ if planted_tier(TierBug::ShortLoadCalledEviction) => Some(Cause::Evicted),
+        _ if planted(Bug::ShortLoadCalledEviction) => Some(Cause::Evicted),
         LoadEnd::SlowStorage => Some(Cause::SlowStorage),
         LoadEnd::StorageDown => Some(Cause::StorageDown),
         LoadEnd::Damaged => Some(Cause::Damaged),

@@ -1,7 +1,7 @@
 //! Forecasts and advice for one node with an exact LRU cache.
 
-use millrace_core::layout::{KvDtype, KvLayout, KvParts, Windows};
-use millrace_core::message::{CacheUse, StoreLoad, TierLoad};
+use millrace_types::layout::{KvDtype, KvLayout, KvParts, Windows};
+use millrace_types::message::{CacheUse, StoreLoad, TierLoad};
 
 use super::*;
 
@@ -11,13 +11,14 @@ const RECORD_BYTES: u64 = 4096;
 
 /// A node whose disk is configured for `configured` blocks, and whose file system holds `real`.
 fn disk_of(configured: u64, real: u64) -> Capacity {
-    let mut disk = StoreLoad::default();
-    disk.up = true;
-    disk.blocks = real;
-    disk.bytes = real * RECORD_BYTES;
-    disk.bytes_max = configured * RECORD_BYTES;
-    let mut tiers = TierLoad::default();
-    tiers.disk = Some(disk);
+    let disk = StoreLoad {
+        up: true,
+        blocks: real,
+        bytes: real * RECORD_BYTES,
+        bytes_max: configured * RECORD_BYTES,
+        ..StoreLoad::default()
+    };
+    let tiers = TierLoad { disk: Some(disk), ..TierLoad::default() };
     let mut cache = CacheUse::default();
     cache.load.capacity_blocks = real;
     cache.load.memory_blocks = 100;

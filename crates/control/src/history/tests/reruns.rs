@@ -134,7 +134,7 @@ fn a_new_message_that_repeats_an_old_one_would_not_hit() {
 
 #[test]
 fn text_without_anchors_is_not_called_new_and_the_next_turn_restores_them() {
-    let copy_from_older_release = |session: &mut Session| {
+    let copy_without_anchors = |session: &mut Session| {
         for key in &session.history.order {
             let summary = Arc::make_mut(session.history.summaries.peek(key).unwrap());
             summary.anchors = anchors::Anchors::default();
@@ -152,7 +152,7 @@ fn text_without_anchors_is_not_called_new_and_the_next_turn_restores_them() {
         session.history = History::default();
         session.history.add(last);
     };
-    for lose_anchors in [copy_from_older_release, evict_anchors, hear_only_of_the_last_turn] {
+    for lose_anchors in [copy_without_anchors, evict_anchors, hear_only_of_the_last_turn] {
         for tenant in 0..16 {
             let mut session = Session::new(tenant, 30);
             session.history.anchors = FairCache::new(32 << 10);

@@ -1,10 +1,7 @@
 //! The name of each filter, and its reason as an operator reads it. `docs/design/routing.md` lists them too.
 
-use millrace_core::version::Version;
-
 /// Why a request cannot use a node. The variants are in the order in which they apply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum Filter {
     #[error("its lease has expired")]
     Dead,
@@ -28,8 +25,6 @@ pub enum Filter {
     TrialRank,
     #[error("a rank of its data-parallel group was lost under this request")]
     LostGroup,
-    #[error("it is of an older release, and the request's options need protocol {needed}")]
-    OlderRelease { needed: Version },
     #[error("it has no vision encoder")]
     Images,
     #[error("it does not compute with LoRA adapters")]
@@ -50,8 +45,6 @@ pub enum Filter {
     OtherChoice,
     #[error("it has the prefill role, and the sequence that migrates is decoding")]
     PrefillRole,
-    #[error("the node that the sequence leaves is of an older release, which sends KV only to decode nodes")]
-    OlderSource,
     #[error("the sequence's KV has been copied to another node")]
     MigrationTarget,
     #[error("the sequence that migrates would have to wait there, and another node has free capacity")]
@@ -78,7 +71,6 @@ impl Filter {
             Self::Starting => "starting",
             Self::TrialRank => "trial_rank",
             Self::LostGroup => "lost_group",
-            Self::OlderRelease { .. } => "older_release",
             Self::Images => "images",
             Self::Adapters => "adapters",
             Self::AdapterRank { .. } => "adapter_rank",
@@ -89,7 +81,6 @@ impl Filter {
             Self::AdapterNotLoaded => "adapter_not_loaded",
             Self::OtherChoice => "other_choice",
             Self::PrefillRole => "prefill_role",
-            Self::OlderSource => "older_source",
             Self::MigrationTarget => "migration_target",
             Self::NoCapacity => "no_capacity",
             Self::SharedCores => "shared_cores",

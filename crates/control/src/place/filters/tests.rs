@@ -1,12 +1,11 @@
 //! Each case asks for an explanation and then places the same request.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use millrace_core::cluster::NodeState;
-use millrace_core::ids::RequestId;
-use millrace_core::message::{AdapterFailure, Capabilities, NodeDetails, Pooling, PromptImage};
-use millrace_core::route::NoPlace;
+use crate::route::NoPlace;
+use millrace_cluster::cluster::NodeState;
+use millrace_types::ids::RequestId;
+use millrace_types::message::{AdapterFailure, Capabilities, NodeDetails, Pooling, PromptImage};
 
 use super::*;
 use crate::hash_cache::HashCache;
@@ -36,7 +35,7 @@ impl World {
 #[test]
 fn an_explanation_names_the_filter_and_the_node_that_a_placement_takes() {
     type Change = fn(&mut World);
-    let cases: [(&str, Change); 15] = [
+    let cases: [(&str, Change); 14] = [
         ("cordoned", |world| world.set_state(world.fast, NodeState::Cordoned)),
         ("draining", |world| world.set_state(world.fast, NodeState::Draining)),
         ("no_link", |world| world.gateway.nodes.detach("fast", world.fast.link)),
@@ -45,10 +44,6 @@ fn an_explanation_names_the_filter_and_the_node_that_a_placement_takes() {
             world.heartbeat(world.slow, load(1_000_000, 1000));
         }),
         ("indexing", |world| world.gateway.nodes.set_indexing("fast", world.fast.link, true)),
-        ("older_release", |world| {
-            world.spec.options.logits.min_tokens = 2;
-            world.gateway.nodes.connect(world.now, "fast", 1, Version::MIN, Arc::new(|_| true));
-        }),
         ("images", |world| {
             world.spec.options.images.images.push(PromptImage::default());
             world.describe(world.fast, |_, capabilities| capabilities.images = false);
@@ -119,9 +114,7 @@ fn a_request_has_the_same_block_hashes_with_the_hash_cache() {
     let cache = HashCache::new(1 << 20);
     let mut seen = Vec::new();
     for (salt, image) in [(0, 0), (1, 0), (0, 1)] {
-        let mut own = PromptImage::default();
-        own.digest = [image; 32];
-        own.spans = vec![500];
+        let own = PromptImage { digest: [image; 32], spans: vec![500], ..PromptImage::default() };
         world.spec.options.images.images = vec![own];
         world.spec.cache_salt = vec![salt];
         let plain = world.gateway.survey(world.now, &world.spec).unwrap().names;

@@ -2,18 +2,17 @@
 
 use std::sync::Arc;
 
-use millrace_core::cluster::{Command, Entry, NodeState};
-use millrace_core::ids::RequestId;
-use millrace_core::message::{
-    AttemptFailed, BlockOp, Delta, FETCH_FAILED_PREFIX, FailKind, Frame, LoadEnd, LoadSource, PrefillStats, Reads, ScoredToken,
-    ShortLoad, TierLoad, TokenOut,
+use millrace_admin::health::PairFault;
+use millrace_cluster::cluster::{Command, NodeState};
+use millrace_types::ids::RequestId;
+use millrace_types::message::{
+    AttemptFailed, BlockOp, Delta, FailKind, Frame, LoadEnd, LoadSource, PrefillStats, Reads, ScoredToken, ShortLoad, TierLoad,
+    TokenOut,
 };
-use millrace_core::version::Version;
 
 use super::*;
 use crate::drive::{Observer, Request, RequestInput};
 use crate::history::Cause;
-use crate::pairs::PairFault;
 use crate::place::Placement;
 use crate::place::world::{Member, PROMPT_TOKENS, World, apply, load};
 use crate::types::{DEFAULT_TENANT, NodeEvent};
@@ -56,8 +55,6 @@ struct Scene {
 impl Scene {
     fn new(ns_per_token: u64) -> Self {
         let world = World::new();
-        let index = world.gateway.cluster.read().applied() + 1;
-        world.gateway.cluster.write().apply_entry(index, &Entry::RaiseVersion { to: Version::MAX.for_log().number() });
         let names = world.gateway.names_of(DEFAULT_TENANT, &world.spec.tokens).unwrap();
         let (node, epoch) = world.fast.who;
         let ops = names.into_iter().map(BlockOp::Stored).collect();
@@ -119,7 +116,7 @@ impl Scene {
     }
 
     fn reconnect(&mut self, node: Member) {
-        let link = self.world.gateway.nodes.connect(self.world.now, node.name, 1, Version::MAX, Arc::new(|_: Frame| true));
+        let link = self.world.gateway.nodes.connect(self.world.now, node.name, 1, Arc::new(|_: Frame| true));
         self.heard.push(Member { link, ..node });
         self.renewed.push(node);
     }
@@ -162,7 +159,7 @@ impl Scene {
 
     fn fail_fetch(&mut self) {
         let attempt = self.state().running().unwrap().id;
-        let failed = AttemptFailed { attempt, kind: FailKind::PeerLost, detail: format!("{FETCH_FAILED_PREFIX}no answer") };
+        let failed = AttemptFailed { attempt, kind: FailKind::FetchFailed, detail: "no answer".into() };
         self.hear(self.world.slow, NodeEvent::Failed(failed));
     }
 }

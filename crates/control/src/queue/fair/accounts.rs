@@ -8,10 +8,10 @@ use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use millrace_core::identity::Owner;
-use millrace_core::ids::{ReplicaId, RequestId};
-use millrace_core::message::{QueueReport, TenantUse};
-use millrace_core::planted::{QueueBug, planted_queue};
+use millrace_types::identity::Owner;
+use millrace_types::ids::{ReplicaId, RequestId};
+use millrace_types::message::{QueueReport, TenantUse};
+use millrace_types::planted::{Bug, planted};
 
 use super::refusals::Refusals;
 use super::waiting::Waiting;
@@ -76,7 +76,7 @@ pub(super) struct Account {
 }
 
 impl Account {
-    pub fn charge(&mut self, cost_us: i64) {
+    pub(crate) fn charge(&mut self, cost_us: i64) {
         self.unreported_us = self.unreported_us.saturating_add(cost_us);
         self.count(cost_us);
     }
@@ -87,7 +87,7 @@ impl Account {
     }
 
     fn as_service(&self, cost_us: i64) -> i128 {
-        let weight = if planted_queue(QueueBug::WeightIgnored) { 1 } else { self.weight.max(1) };
+        let weight = if planted(Bug::WeightIgnored) { 1 } else { self.weight.max(1) };
         i128::from(cost_us) * SCALE / i128::from(weight)
     }
 
@@ -97,12 +97,12 @@ impl Account {
     }
 
     /// Whether a request with this priority would displace one of the tenant's own on a node, and so cost the others nothing.
-    pub fn displaces_own(&self, priority: i32) -> bool {
+    pub(crate) fn displaces_own(&self, priority: i32) -> bool {
         self.priorities.range(priority.saturating_add(1)..).map(|(_, count)| count).sum::<usize>() > self.passed
     }
 
     /// The tokens of its running one-shot requests at all gateways.
-    pub fn all_one_shot_tokens(&self) -> u64 {
+    pub(crate) fn all_one_shot_tokens(&self) -> u64 {
         self.reports().fold(self.one_shot_tokens, |sum, used| sum.saturating_add(used.one_shot_tokens))
     }
 
@@ -149,7 +149,7 @@ impl Accounts {
         let account = self.all.entry(id).or_insert_with(|| Account {
             name: tenant.name.into(),
             weight: 1,
-            service: if planted_queue(QueueBug::IdleEarnsCredit) { 0 } else { start },
+            service: if planted(Bug::IdleEarnsCredit) { 0 } else { start },
             recent_us: 0.0,
             unreported_us: 0,
             elsewhere: BTreeMap::new(),
@@ -173,7 +173,7 @@ impl Accounts {
 
     /// Another gateway has reported a tenant.
     pub fn hear(&mut self, now: Instant, gateway: ReplicaId, tenant: Tenant, used: TenantUse) {
-        if planted_queue(QueueBug::ChargesLocal) {
+        if planted(Bug::ChargesLocal) {
             return;
         }
         let account = self.insert(now, AccountId { is_flex: used.is_flex, owner: used.owner }, tenant);
@@ -182,17 +182,18 @@ impl Accounts {
     }
 
     /// What the other gateways are to hear now.
-    pub fn take_uses(&mut self) -> Vec<TenantUse> {
+    pub(crate) fn take_uses(&mut self) -> Vec<TenantUse> {
         let mut uses = Vec::new();
         for (id, account) in self.all.iter_mut().filter(|(_, account)| account.requests() > 0 || account.unreported_us != 0) {
-            let mut used = TenantUse::default();
-            used.owner = id.owner;
-            used.is_flex = id.is_flex;
-            used.charged_us = std::mem::take(&mut account.unreported_us);
-            used.is_running = account.running > 0;
-            used.is_waiting = !account.waiting.is_empty();
-            used.waits_for_prefill = account.prefill_waiter.is_some();
-            used.one_shot_tokens = account.one_shot_tokens;
+            let used = TenantUse {
+                owner: id.owner,
+                is_flex: id.is_flex,
+                charged_us: std::mem::take(&mut account.unreported_us),
+                is_running: account.running > 0,
+                is_waiting: !account.waiting.is_empty(),
+                waits_for_prefill: account.prefill_waiter.is_some(),
+                one_shot_tokens: account.one_shot_tokens,
+            };
             uses.push(used);
         }
         uses
@@ -232,7 +233,7 @@ impl Accounts {
         let clock = &mut self.clocks[usize::from(is_flex)];
         *clock = level.map_or(*clock, |level| level.max(*clock));
 
-        if planted_queue(QueueBug::IdleEarnsCredit) {
+        if planted(Bug::IdleEarnsCredit) {
             return;
         }
         for (_, account) in self.all.iter_mut().filter(|(id, account)| id.is_flex == is_flex && !account.waits_anywhere()) {
@@ -245,14 +246,14 @@ impl Accounts {
     }
 
     /// Whether a tenant is below its share, while another waits or has had more.
-    pub fn is_light(&self, id: AccountId) -> bool {
+    pub(crate) fn is_light(&self, id: AccountId) -> bool {
         let own = &self[id];
         let has_credit = own.service + own.as_service(self.credit_us / 2) < self.clocks[0];
         let is_ahead = |other: &Account| other.service > own.service + own.as_service(REPORT_LAG_US);
         let is_rival = |other: &Account| other.waits_anywhere() || other.runs_anywhere() && is_ahead(other);
         let has_rival = self.iter().any(|(other_id, other)| other_id != id && !other_id.is_flex && is_rival(other));
         let is_light = !id.is_flex && own.waiting.is_empty() && has_credit && has_rival;
-        is_light && !planted_queue(QueueBug::LightWaits)
+        is_light && !planted(Bug::LightWaits)
     }
 
     /// Whether a tenant that has running requests is ahead by more than so many times the credit.
@@ -263,20 +264,20 @@ impl Accounts {
     }
 
     /// Whether the requests of `id` go before those of `other`, which may have no account here.
-    pub fn precedes(&self, id: AccountId, other: AccountId) -> bool {
+    pub(crate) fn precedes(&self, id: AccountId, other: AccountId) -> bool {
         let key = |id: AccountId| Some((id.is_flex, self.all.get(&id)?.service));
         key(other).map_or(!id.is_flex && other.is_flex, |other| key(id) < Some(other))
     }
 
     /// Whether `id` has had more service than `other` by more than gateways usually disagree, or is only flex work.
-    pub fn is_ahead_of(&self, id: AccountId, other: AccountId) -> bool {
+    pub(crate) fn is_ahead_of(&self, id: AccountId, other: AccountId) -> bool {
         let own = &self[id];
         let least = own.service - own.as_service(self.credit_us / 8);
         self.all.get(&other).is_some_and(|account| (other.is_flex, account.service) < (id.is_flex, least))
     }
 
     /// Whether a request would pass one that waits for prefill time. In its own turn, it may be ahead of that tenant by its credit.
-    pub fn would_pass(&self, id: AccountId, request: RequestId, is_in_turn: bool) -> bool {
+    pub(crate) fn would_pass(&self, id: AccountId, request: RequestId, is_in_turn: bool) -> bool {
         let own = &self[id];
         let allowed_lead = if is_in_turn { own.as_service(self.credit_us) } else { -1 };
         self.iter().any(|(other_id, other)| {

@@ -1,7 +1,7 @@
 //! What a request costs its tenant: the engine time that the nodes' step model predicts for it.
 
-use millrace_core::message::StepTimes;
-use millrace_core::planted::{QueueBug, planted_queue};
+use millrace_types::message::StepTimes;
+use millrace_types::planted::{Bug, planted};
 
 use crate::queue::Capacity;
 
@@ -29,8 +29,8 @@ impl Prices {
     }
 
     /// So many output tokens after a prompt of `prompt_tokens`.
-    pub fn output_us(&self, prompt_tokens: u32, output_tokens: u32) -> i64 {
-        if planted_queue(QueueBug::OutputFree) {
+    pub(crate) fn output_us(&self, prompt_tokens: u32, output_tokens: u32) -> i64 {
+        if planted(Bug::OutputFree) {
             return 0;
         }
         let term_us = |term: usize| self.times.terms_ps[term] as f64 / 1e6;

@@ -6,8 +6,8 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use millrace_core::ids::{BlockHash, RequestId};
-use millrace_core::planted::{ScheduleBug, planted_schedule};
+use millrace_types::ids::{BlockHash, RequestId};
+use millrace_types::planted::{Bug, planted};
 
 /// Refusals in a row of one size class, after which its next prompt is protected.
 const STRIKES_MAX: u8 = 2;
@@ -51,7 +51,7 @@ impl Refusals {
     /// A refusal counts only if a shorter prompt has passed lately.
     pub(super) fn refused(&mut self, now: Instant, prompt: &Prompt) {
         let is_recent = |then: &Instant| prompt.arrived.saturating_duration_since(*then) < Duration::from_secs(1);
-        if self.passed[..prompt.class()].iter().flatten().any(is_recent) && !planted_schedule(ScheduleBug::RefusalForgotten) {
+        if self.passed[..prompt.class()].iter().flatten().any(is_recent) && !planted(Bug::RefusalForgotten) {
             self.strikes[prompt.class()] = self.strikes[prompt.class()].saturating_add(1);
             self.prompts.truncate(PROMPTS_MAX - 1);
             prompt.mark.into_iter().for_each(|mark| self.prompts.push_front((mark, now)));

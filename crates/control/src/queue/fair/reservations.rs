@@ -7,11 +7,11 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use millrace_core::ids::{NodeId, ReplicaId, RequestId};
-use millrace_core::message::{NodeReservation, Reservation};
-use millrace_core::planted::{QueueBug, planted_queue};
-use millrace_core::route::Candidate;
-use millrace_core::route::room::{Lack, Obstacle};
+use crate::route::Candidate;
+use crate::route::room::{Lack, Obstacle};
+use millrace_types::ids::{NodeId, ReplicaId, RequestId};
+use millrace_types::message::{NodeReservation, Reservation};
+use millrace_types::planted::{Bug, planted};
 
 use super::accounts::AccountId;
 use super::{Entry, FairQueue, Stage, UPDATE_INTERVAL};
@@ -46,15 +46,15 @@ impl Entry {
 
     fn as_reservation(&self, now: Instant, id: RequestId) -> Option<Reservation> {
         let obstacle = self.reservation?.obstacle;
-        let mut reservation = Reservation::default();
-        reservation.request = id;
-        reservation.owner = self.account.owner;
-        reservation.is_flex = self.account.is_flex;
-        reservation.priority = self.urgency();
-        reservation.blocks = obstacle.blocks;
-        reservation.needs_step_time = obstacle.lack == Lack::StepTime;
-        reservation.is_overdue = self.is_overdue(now);
-        Some(reservation)
+        Some(Reservation {
+            request: id,
+            owner: self.account.owner,
+            is_flex: self.account.is_flex,
+            priority: self.urgency(),
+            blocks: obstacle.blocks,
+            needs_step_time: obstacle.lack == Lack::StepTime,
+            is_overdue: self.is_overdue(now),
+        })
     }
 }
 
@@ -145,7 +145,7 @@ impl FairQueue {
     }
 
     /// Forgets the reservations on nodes that take no requests any more.
-    pub fn keep_nodes(&mut self, is_usable: impl Fn(NodeId) -> bool) {
+    pub(crate) fn keep_nodes(&mut self, is_usable: impl Fn(NodeId) -> bool) {
         let lost = Vec::from_iter(self.reservations.own.iter().filter(|((node, _), _)| !is_usable(*node)).map(|(_, id)| *id));
         for id in lost {
             self.cancel_reservation(id);
@@ -154,7 +154,7 @@ impl FairQueue {
     }
 
     /// The reservations that the nodes are to hear of now, with their ages. Most are over before that would be of use.
-    pub fn take_reservations(&mut self, now: Instant) -> BTreeMap<NodeId, Vec<(Reservation, u64)>> {
+    pub(crate) fn take_reservations(&mut self, now: Instant) -> BTreeMap<NodeId, Vec<(Reservation, u64)>> {
         let mut by_node: BTreeMap<_, _> = self.reservations.told.drain(..).map(|node| (node, Vec::new())).collect();
         for (&(node, _), id) in &self.reservations.own {
             let entry = &self.entries[id];
@@ -170,9 +170,9 @@ impl FairQueue {
     }
 
     /// A node has reported its reservations. `me` is this gateway.
-    pub fn hear_reservations(&mut self, node: NodeId, me: ReplicaId, reservations: Vec<NodeReservation>) {
+    pub(crate) fn hear_reservations(&mut self, node: NodeId, me: ReplicaId, reservations: Vec<NodeReservation>) {
         let marked = reservations.into_iter().map(|reported| (reported, reported.gateway == me));
-        let kept = Vec::from_iter(marked.filter(|(_, is_own)| *is_own || !planted_queue(QueueBug::ReservationsLocal)));
+        let kept = Vec::from_iter(marked.filter(|(_, is_own)| *is_own || !planted(Bug::ReservationsLocal)));
         if kept.is_empty() {
             self.reservations.reported.remove(&node);
         } else {
@@ -181,9 +181,9 @@ impl FairQueue {
     }
 
     /// Adds to each node the reserved space that a request must leave free. O(nodes + reservations).
-    pub fn apply_reservations(&self, now: Instant, id: RequestId, nodes: &mut [Candidate]) {
+    pub(crate) fn apply_reservations(&self, now: Instant, id: RequestId, nodes: &mut [Candidate]) {
         let has_any = !self.reservations.own.is_empty() || !self.reservations.reported.is_empty();
-        let Some(entry) = self.entries.get(&id).filter(|_| has_any && !planted_queue(QueueBug::ReservationIgnored)) else { return };
+        let Some(entry) = self.entries.get(&id).filter(|_| has_any && !planted(Bug::ReservationIgnored)) else { return };
 
         for node in nodes {
             let holder = self.reservations.own.get(&(node.view.node, entry.account));
@@ -202,7 +202,7 @@ impl FairQueue {
                 }
 
                 // The flex tier would be preempted at once, so it passes nobody.
-                let may_pass = entry.account.is_flex == other.is_flex && !planted_queue(QueueBug::ReservedTooEarly);
+                let may_pass = entry.account.is_flex == other.is_flex && !planted(Bug::ReservedTooEarly);
                 let earlier_blocks = used_blocks * u64::from(1000u32.saturating_sub(passed_permille)) / 1000;
                 let would_fit = earlier_blocks + reserved_blocks + u64::from(other.blocks) <= node.view.load.total_blocks.into();
                 if may_pass && !would_fit {
@@ -250,11 +250,9 @@ impl FairQueue {
             }
         }
 
-        // The node has not heard of these yet, or is of release 0.8 or older. It must then drain for an overdue request.
-        for reservation in own.into_iter().map(current) {
-            let made = self.entries[&reservation.request].reservation.map_or(now, |reserved| reserved.made);
-            let is_unheard = reservation.is_overdue && now >= made + 8 * UPDATE_INTERVAL;
-            all.push((reservation, if is_unheard { 1000 } else { 0 }));
+        // The node has not reported the remaining ones yet, so no block is known to have passed them.
+        for id in own {
+            all.push((current(id), 0));
         }
         all
     }

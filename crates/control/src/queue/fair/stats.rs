@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use millrace_core::ids::{NodeId, RequestId};
+use millrace_types::ids::{NodeId, RequestId};
 
 use super::{Entry, FairQueue, Stage};
 use crate::queue::WaitReason;
@@ -11,7 +11,6 @@ use crate::sessions::SessionStats;
 
 /// One model's queue at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct QueueStats {
     /// The tenants that have had a request lately.
     pub tenants: BTreeMap<String, TenantStats>,
@@ -39,7 +38,6 @@ impl QueueStats {
 
 /// One tenant's part of [`QueueStats`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct TenantStats {
     /// Requests that wait.
     pub waiting: u64,

@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use millrace_core::ids::RequestId;
-use millrace_core::planted::{QueueBug, planted_queue};
-use millrace_core::route::order::{Job, Turn, yielding};
+use millrace_types::ids::RequestId;
+use millrace_types::planted::{Bug, planted};
+use millrace_types::slo::order::{Job, Turn, yielding};
 
 use super::accounts::AccountId;
 use super::{Entry, FairQueue};
@@ -69,7 +69,7 @@ impl FairQueue {
     /// The oldest request of an account, if it is overdue and has not just had its turn.
     pub(super) fn overdue_turn(&self, now: Instant, id: AccountId) -> Option<RequestId> {
         let account = &self.accounts[id];
-        let has_turn = !account.took_oldest && !planted_queue(QueueBug::LongPromptStarves);
+        let has_turn = !account.took_oldest && !planted(Bug::LongPromptStarves);
         account.waiting.oldest().filter(|oldest| has_turn && self.entries[oldest].is_overdue(now))
     }
 

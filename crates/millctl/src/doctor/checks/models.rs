@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use millrace_admin::models::Model;
+use millrace_admin::nodes::Node;
+
 use super::{Findings, Topic};
-use crate::status::{Node, Served};
 
 /// Adds what is wrong to `topic`, and returns the summary for when nothing is.
 pub(super) fn check(topic: &mut Topic, findings: &Findings) -> String {
@@ -12,7 +14,7 @@ pub(super) fn check(topic: &mut Topic, findings: &Findings) -> String {
     let mut prints: BTreeSet<&str> = all().filter_map(|model| model.fingerprint.as_deref()).collect();
     names.iter().for_each(|name| check_model(topic, findings, name));
     let mut standby = Vec::new();
-    for node in findings.nodes().filter(|node| node.alive() && !node.model.fingerprint.is_empty()) {
+    for node in findings.nodes().filter(|node| node.is_alive() && !node.model.fingerprint.is_empty()) {
         if !names.is_empty() && !prints.contains(node.model.fingerprint.as_str()) {
             if all().flat_map(|model| &model.loaded_weights).any(|loaded| loaded.fingerprint == node.model.fingerprint) {
                 standby.push(node);
@@ -67,7 +69,8 @@ fn check_awaited_roles(topic: &mut Topic, findings: &Findings) -> String {
 /// A role of which every node stands by serves nothing.
 fn check_roles(topic: &mut Topic, findings: &Findings, standby: &[&Node]) {
     for (model, role) in BTreeSet::from_iter(standby.iter().map(|node| (&node.model.name, &node.kind))) {
-        let pool = Vec::from_iter(findings.nodes().filter(|node| node.alive() && node.model.name == *model && node.kind == *role));
+        let pool =
+            Vec::from_iter(findings.nodes().filter(|node| node.is_alive() && node.model.name == *model && node.kind == *role));
         if pool.iter().all(|node| standby.iter().any(|other| other.name == node.name)) {
             let names = Vec::from_iter(pool.iter().map(|node| node.name.as_str())).join(", ");
             topic.warn(
@@ -79,7 +82,7 @@ fn check_roles(topic: &mut Topic, findings: &Findings, standby: &[&Node]) {
 }
 
 fn check_model(topic: &mut Topic, findings: &Findings, name: &str) {
-    let (mut serving, mut lacking): (Vec<(&str, &Served)>, Vec<&str>) = Default::default();
+    let (mut serving, mut lacking): (Vec<(&str, &Model)>, Vec<&str>) = Default::default();
     for replica in findings.replicas.iter().filter(|replica| !replica.models.is_empty()) {
         match replica.models.iter().find(|model| model.name == name) {
             Some(model) => serving.push((&replica.name, model)),
@@ -96,7 +99,7 @@ fn check_model(topic: &mut Topic, findings: &Findings, name: &str) {
         let cure = format!("replicas must serve {name} with the same files, --dtype, --kv-dtype and --block-tokens");
         topic.bad(each.join(", "), cure);
     }
-    if serving.iter().all(|(_, model)| model.ready == Some(false)) {
+    if serving.iter().all(|(_, model)| !model.ready) {
         let has_standby = serving.iter().any(|(_, model)| !model.loaded_weights.is_empty());
         let switch = if has_standby { ", or serve standby weights with `millctl model switch`" } else { "" };
         topic.bad(

@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::Value;
+use millrace_admin::health::PairFault;
+use millrace_admin::probes::PathProbe;
 
 use super::{Check, Findings, Topic};
-use crate::doctor::probes::{Fault, PathProbe, Probes, SLOW_BYTES_PER_S};
+use crate::doctor::probes::{Fault, Probes, SLOW_BYTES_PER_S};
 use crate::doctor::views::{Pair, is_linked, node_cuts, replica_cuts};
-use crate::table::{list, text};
 
 /// Names in one finding, and findings of one kind.
 const NAMES_MAX: usize = 8;
@@ -55,10 +55,9 @@ pub(super) fn network(findings: &Findings) -> Vec<Check> {
 fn has_stalled_end(findings: &Findings, (first, second): &Pair) -> bool {
     let is_end = |name: &str| name == first || name == second;
     findings.replicas.iter().any(|replica| {
-        let member = &replica.member_json;
-        // Release 0.8 reports only frequent stalls.
-        let has_stalled = member["has_stalled"] == true || member["frequent_stalls"].is_u64();
-        has_stalled && is_end(&replica.name) || list(&member["stalled_nodes"]).iter().filter_map(Value::as_str).any(is_end)
+        let Some(health) = replica.health() else { return false };
+        let has_stalled = health.has_stalled || health.frequent_stalls.is_some();
+        has_stalled && is_end(&replica.name) || health.stalled_nodes.iter().any(|node| is_end(node))
     })
 }
 
@@ -115,8 +114,8 @@ fn traffic(topic: &mut Topic, findings: &Findings, faults: &BTreeMap<Pair, Fault
     let linked: BTreeSet<&String> = findings.nodes().filter(|node| is_linked(node)).map(|node| &node.name).collect();
     let mut unreachable = BTreeSet::new();
     let mut slow = BTreeMap::new();
-    for seen in findings.replicas.iter().flat_map(|replica| list(&replica.member_json["failed_pairs"])) {
-        let pair = (text(&seen["from"]), text(&seen["to"]));
+    for seen in findings.replicas.iter().filter_map(|replica| replica.health()).flat_map(|health| &health.failed_pairs) {
+        let pair = (seen.from.clone(), seen.to.clone());
         let both_ways = [pair.clone(), (pair.1.clone(), pair.0.clone())];
         if !linked.contains(&pair.0) || !linked.contains(&pair.1) || both_ways.iter().any(|pair| faults.contains_key(pair)) {
             continue;
@@ -125,10 +124,12 @@ fn traffic(topic: &mut Topic, findings: &Findings, faults: &BTreeMap<Pair, Fault
         // Hosts that are too busy to measure a path also slow its KV, so its rate says nothing of the link.
         let answer_probes = [&pair.0, &pair.1].iter().all(|node| findings.probes.nodes.contains_key(*node));
         let are_busy = probed.is_none() && answer_probes && !findings.probes.coverage.sampled;
-        match seen.get("bytes_per_s").and_then(Value::as_u64) {
-            None if has_stalled_end(findings, &pair) => {}
-            None if !findings.probes.paths.contains_key(&pair) => _ = unreachable.insert(pair),
-            Some(rate) if !are_busy && probed.is_none_or(|probed| probed / RECOVERED_FACTOR < rate) => _ = slow.insert(pair, rate),
+        match seen.fault {
+            PairFault::Unreachable if has_stalled_end(findings, &pair) => {}
+            PairFault::Unreachable if !findings.probes.paths.contains_key(&pair) => _ = unreachable.insert(pair),
+            PairFault::Slow { bytes_per_s: rate } if !are_busy && probed.is_none_or(|probed| probed / RECOVERED_FACTOR < rate) => {
+                _ = slow.insert(pair, rate)
+            }
             _ => {}
         }
     }
@@ -180,13 +181,18 @@ fn rate(bytes_per_s: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use millrace_admin::health::Health;
+    use millrace_admin::nodes::Node;
+    use serde_json::{from_value, json};
 
     use super::super::tests::{healthy, sick};
     use super::*;
     use crate::doctor::probes::tests::{measured, names, passed};
     use crate::doctor::views::merge_nodes;
-    use crate::nodes::Node;
+
+    fn health(findings: &mut Findings, replica: usize) -> &mut Health {
+        &mut findings.replicas[replica].member.as_mut().unwrap().health
+    }
 
     /// Four nodes, which every replica sees alike.
     fn cluster() -> Findings {
@@ -209,15 +215,17 @@ mod tests {
             ["quorum: c-3 is cut off from the leader c-1, so it does not vote", "network: c-3 has no link with c-1, c-2"];
         assert_eq!(sick(&findings), expected);
 
-        let sound = std::mem::replace(&mut findings.replicas[2].member_json, json!({"disk_full": true}));
-        assert_eq!(sick(&findings), expected, "links do not wait for the disk");
-        findings.replicas[2].member_json = sound;
+        let sound = health(&mut findings, 2).clone();
+        health(&mut findings, 2).disk_full = true;
+        let mut found = sick(&findings);
+        found.retain(|check| !check.starts_with("log:"));
+        assert_eq!(found, expected, "links do not wait for the disk");
 
-        for cause in [json!({"frequent_stalls": 9}), json!({"has_stalled": true})] {
-            let sound = std::mem::replace(&mut findings.replicas[2].member_json, cause);
+        for stalled in [Health { frequent_stalls: Some(9), ..sound.clone() }, Health { has_stalled: true, ..sound.clone() }] {
+            *health(&mut findings, 2) = stalled;
             assert!(sick(&findings).is_empty(), "a stall closes links");
-            findings.replicas[2].member_json = sound;
         }
+        *health(&mut findings, 2) = sound;
 
         for replica in &mut findings.replicas {
             replica.later_status = findings.status.clone();
@@ -260,14 +268,17 @@ mod tests {
     #[tokio::test]
     async fn what_traffic_showed_is_named_unless_a_probe_refutes_it() {
         let mut findings = cluster();
-        let pairs = json!([{"from": "d-1", "to": "d-2"}, {"from": "d-3", "to": "d-4", "bytes_per_s": 100_000_000},
-            {"from": "d-1", "to": "gone"}]);
-        findings.replicas[1].member_json = json!({"failed_pairs": pairs});
+        let pairs = json!([
+            {"from": "d-1", "to": "d-2", "fault": "unreachable", "age_ms": 1},
+            {"from": "d-3", "to": "d-4", "fault": "slow", "bytes_per_s": 100_000_000, "age_ms": 1},
+            {"from": "d-1", "to": "gone", "fault": "unreachable", "age_ms": 1},
+        ]);
+        health(&mut findings, 1).failed_pairs = from_value(pairs).unwrap();
         let slow = "network: the link from d-4 to d-3 is slow: KV came at 800.0 Mb/s, so it was computed instead";
         assert_eq!(sick(&findings), ["network: d-1 could not exchange KV with d-2 in the last minute", slow]);
-        findings.replicas[0].member_json = json!({"stalled_nodes": ["d-2"]});
+        health(&mut findings, 0).stalled_nodes.push("d-2".into());
         assert_eq!(sick(&findings), [slow], "d-2 has stood still");
-        findings.replicas[0].member_json = json!({});
+        health(&mut findings, 0).stalled_nodes.clear();
 
         findings.probes = measured(4, |_, _| passed(110_000_000)).await;
         assert_eq!(sick(&findings), [slow]);
@@ -275,7 +286,7 @@ mod tests {
         assert!(sick(&findings).is_empty());
 
         findings.probes = measured(4, |_, _| passed(0)).await;
-        let answer = || crate::doctor::probes::NodeProbe { skew_ms: 0, error_ms: 1, certificate_until_s: None };
+        let answer = || millrace_admin::probes::NodeProbe { skew_ms: 0, error_ms: 1, certificate_until_s: None };
         findings.probes.nodes = names(4).into_iter().map(|name| (name, answer())).collect();
         assert!(sick(&findings).is_empty(), "the hosts are too busy to measure it");
     }

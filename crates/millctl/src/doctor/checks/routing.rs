@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use millrace_admin::models::Model;
+
 use super::{Findings, Topic};
-use crate::status::Served;
 
 /// A fallback longer ago is history, milliseconds.
 const FALLBACK_MS_MAX: u64 = 300_000;
@@ -11,7 +12,7 @@ const FALLBACK_MS_MAX: u64 = 300_000;
 /// Adds one finding for each model and cause. A lack of decode nodes is a finding under every policy, in the `nodes` check.
 pub(super) fn check(topic: &mut Topic, findings: &Findings) {
     let mut found: BTreeMap<_, (Vec<&str>, u64)> = BTreeMap::new();
-    for replica in findings.replicas.iter().filter(|replica| replica.routing.route == "split") {
+    for replica in findings.replicas.iter().filter(|replica| replica.health().is_some_and(|health| health.route == "split")) {
         for (model, cause) in replica.models.iter().filter_map(|model| Some((model, cause(model)?))) {
             let (gateways, attempts) = found.entry((&model.name, cause)).or_default();
             gateways.push(&replica.name);
@@ -26,8 +27,8 @@ pub(super) fn check(topic: &mut Topic, findings: &Findings) {
 }
 
 /// The cause and its cure.
-fn cause(model: &Served) -> Option<(&'static str, &'static str)> {
-    if model.prefill == Some(0) && model.ready == Some(true) {
+fn cause(model: &Model) -> Option<(&'static str, &'static str)> {
+    if model.prefill == 0 && model.ready {
         return Some(("no prefill node is usable", "start prefill nodes, or uncordon them"));
     }
     let recent = model.last_route_fallback.as_ref().filter(|last| last.ago_ms < FALLBACK_MS_MAX)?;

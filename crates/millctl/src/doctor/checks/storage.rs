@@ -1,9 +1,8 @@
 //! Checks the nodes' disks and shared storage.
 
-use serde_json::Value;
+use millrace_admin::cache::StorageFault;
 
 use super::{Check, Findings, Topic};
-use crate::table::{list, text};
 
 /// A damaged file is a finding for this long after its node noticed it.
 const DAMAGE_AGE_MAX_S: u64 = 24 * 60 * 60;
@@ -12,23 +11,21 @@ const LACKING: [&str; 5] = ["(os error 1)", "(os error 18)", "(os error 22)", "(
 
 /// A cluster without storage tiers has no such check.
 pub(super) fn storage(findings: &Findings) -> Vec<Check> {
-    let nodes = findings.cache.iter().filter_map(|cache| cache["nodes"].as_array()).flatten();
-    let tiers =
-        nodes.clone().flat_map(|node| ["disk", "shared"].map(|tier| (node["name"].as_str().unwrap_or("?"), tier, &node[tier])));
-    let tiers: Vec<(&str, &str, &Value)> = tiers.filter(|(.., store)| store.is_object()).collect();
+    let nodes = findings.cache.iter().flat_map(|cache| &cache.nodes);
+    let tiers = Vec::from_iter(nodes.clone().flat_map(|node| node.tiers().map(|(name, store, _)| (&node.name, name, store))));
     if tiers.is_empty() {
         return Vec::new();
     }
     let mut topic = Topic::new("storage");
-    for (node, tier, store) in tiers.iter().filter(|(.., store)| store["up"] == false) {
-        match store["error"].as_str() {
+    for (node, tier, store) in tiers.iter().filter(|(.., store)| !store.up) {
+        match &store.error {
             Some(error) => topic.bad(format_args!("the {tier} tier of {node} is down: {error}"), cure(tier, error)),
             None => topic.warn(format_args!("the {tier} tier of {node} is still opening"), "wait; if this stays, check its mount"),
         }
     }
     for node in nodes {
-        for fault in list(&node["storage_faults"]) {
-            add_fault(&mut topic, &text(&node["name"]), fault);
+        for fault in &node.storage_faults {
+            add_fault(&mut topic, &node.name, fault);
         }
     }
     topic.or_ok(format_args!("{0} of {0} tiers are up", tiers.len()))
@@ -48,15 +45,15 @@ fn cure(tier: &str, error: &str) -> String {
     }
 }
 
-fn add_fault(topic: &mut Topic, node: &str, fault: &Value) {
-    let path = text(&fault["path"]);
-    let error = fault["error"].as_str().map(|error| format!(" ({error})")).unwrap_or_default();
-    let loss = match fault["blocks"].as_u64().unwrap_or(0) {
+fn add_fault(topic: &mut Topic, node: &str, fault: &StorageFault) {
+    let path = &fault.path;
+    let error = fault.error.as_ref().map(|error| format!(" ({error})")).unwrap_or_default();
+    let loss = match fault.blocks {
         0 => String::new(),
         1 => ", which cost at least 1 block".into(),
         blocks => format!(", which cost at least {blocks} blocks"),
     };
-    let kind = fault["kind"].as_str().unwrap_or_default();
+    let kind = fault.kind.as_str();
     if kind == "lost_drive" {
         topic.bad(
             format_args!("{node} has lost the drive {path}{error}{loss}"),
@@ -64,19 +61,16 @@ fn add_fault(topic: &mut Topic, node: &str, fault: &Value) {
         );
         return;
     }
-    let tier = text(&fault["tier"]);
+    let tier = &fault.tier;
     if kind == "full" {
         topic.warn(
-            format_args!(
-                "the file system of the {tier} tier of {node} is full, so the tier holds {} blocks fewer",
-                fault["blocks"]
-            ),
+            format_args!("the file system of the {tier} tier of {node} is full, so the tier holds {} blocks fewer", fault.blocks),
             format_args!("free space there, or lower --kv-{tier}-size; the tier grows again without a restart"),
         );
         return;
     }
 
-    let age_s = fault["age_s"].as_u64().unwrap_or(0);
+    let age_s = u64::from(fault.age_s);
     if age_s > DAMAGE_AGE_MAX_S {
         return;
     }

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use clap::CommandFactory;
-use millrace_core::message::Role;
 use millrace_options::{NodeCommandLine, declarations};
+use millrace_types::message::Role;
 
 use super::*;
 use crate::local::UpArgs;
@@ -46,7 +46,7 @@ fn decode_node(nodes: &NodeArgs) -> Vec<String> {
 fn launch(launcher: &str, word: &str) -> Result<Vec<String>, clap::Error> {
     let line = format!("millctl {launcher} {CONTEXT} {word}");
     let up = |args: UpArgs| [Settings::of(&args, 2).node_flags(&args.model), decode_node(&args.nodes)].concat();
-    Ok(match millrace_net::flags::try_parse_from::<Cli>(line.split_whitespace().map(Into::into).collect())?.0.command {
+    Ok(match millrace_options::flags::try_parse_from::<Cli>(line.split_whitespace().map(Into::into).collect())?.0.command {
         crate::Command::Serve(args) => up(args.with_defaults()),
         crate::Command::Local(LocalCommand::Up(args)) => up(args),
         crate::Command::Join(args) => decode_node(&args.nodes),
@@ -84,7 +84,8 @@ fn the_lists_name_node_flags_and_no_launcher_has_a_name_twice() {
 
 #[test]
 fn lists_aliases_and_units_reach_the_node() {
-    let words = launch("serve m", "--disable-fast-paths flash,graphs --rows 8 --spec-tokens 2 --step_tokens 8K").unwrap().join(" ");
+    let words =
+        launch("serve m", "--disable-fast-paths flash,graphs --rows 8 --speculative-tokens 2 --step_tokens 8K").unwrap().join(" ");
     for part in ["=flash --disable-fast-paths=graphs", "--max-num-seqs=8", "--speculative-tokens=2", "--step-tokens=8K"] {
         assert!(words.contains(part), "{words}");
     }

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use millrace_core::cluster::NODES_MAX;
 use millrace_net::pki::NAME_MAX;
+use millrace_types::limits::NODES_MAX;
 use serde::{Deserialize, Serialize};
 
 pub const VERSION: u32 = 1;

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use anyhow::Result;
 use data_encoding::BASE64;
-use millrace_core::message::Role;
 use millrace_net::pki::Authority;
 use millrace_net::pki::enroll::SigningRequest;
+use millrace_types::message::Role;
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;

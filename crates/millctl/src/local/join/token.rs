@@ -14,7 +14,7 @@ use anyhow::{Context, Result};
 use clap::Subcommand;
 use data_encoding::HEXLOWER;
 use millrace_net::pki::Authority;
-use millrace_net::telemetry::tell;
+use millrace_telemetry::tell;
 use serde_json::json;
 
 use crate::dates::rfc3339;

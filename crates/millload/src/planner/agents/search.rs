@@ -4,7 +4,7 @@
 
 use anyhow::Result;
 use bytesize::GIB;
-use millrace_core::cluster::NODES_MAX;
+use millrace_types::limits::NODES_MAX;
 
 use super::bracket::Bracket;
 use super::estimate::Estimate;

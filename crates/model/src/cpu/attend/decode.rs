@@ -4,8 +4,9 @@
 
 use std::sync::OnceLock;
 
-use millrace_kernels::attention::{HeadRange, Heads, RowSums, SharedPart, merge_heads, shared_part};
-use millrace_kernels::{AttentionError, DecodeShape, Isa};
+use millrace_simd::attention::{AttentionError, DecodeShape};
+use millrace_simd::attention::{HeadRange, Heads, RowSums, SharedPart, merge_heads, shared_part};
+use millrace_simd::isa::Isa;
 
 use super::{Attention, Form, LayerStep, Turn, rows_of};
 use crate::ModelError;

@@ -1,6 +1,6 @@
 //! Gives recurrent layers their inputs: the projections of a pass, or those that it has kept of draft tokens.
 
-use millrace_kernels::Into;
+use millrace_simd::product::Into;
 
 use super::{Cpu, Pass, Scratch};
 use crate::ModelError;

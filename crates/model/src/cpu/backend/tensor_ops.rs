@@ -1,6 +1,7 @@
 //! The CPU's scratch buffers as tensors. Each crossing is a copy, which is small beside the matmuls around it.
 
-use millrace_kernels::{Into, elementwise};
+use millrace_simd::elementwise;
+use millrace_simd::product::Into;
 use tch::{Device, Kind, Tensor};
 
 use super::{Cpu, Pass};

@@ -4,7 +4,9 @@
 
 use std::ops::Range;
 
-use millrace_kernels::{Into, Matmul, Norm, Team, elementwise};
+use millrace_simd::product::{Into, Matmul};
+use millrace_simd::team::Team;
+use millrace_simd::{Norm, elementwise};
 
 use super::Chosen;
 use crate::backend::weights::GatedMlp;

@@ -2,18 +2,18 @@
 
 use std::path::Path;
 
-use millrace_kernels::{Into, Precision, Products};
+use millrace_simd::product::{Into, Precision, Products};
 
 use super::*;
 
 const COLUMNS: usize = 512;
 /// Each type, and where a block has its f16 factors.
-const TYPES: [(TensorType, &[usize]); 5] = [
-    (TensorType::Q5_0, &[0]),
-    (TensorType::Q5_1, &[0, 2]),
-    (TensorType::Q4_K, &[0, 2]),
-    (TensorType::Q5_K, &[0, 2]),
-    (TensorType::Q6_K, &[208]),
+const TYPES: [(GgmlType, &[usize]); 5] = [
+    (GgmlType::Q5_0, &[0]),
+    (GgmlType::Q5_1, &[0, 2]),
+    (GgmlType::Q4_K, &[0, 2]),
+    (GgmlType::Q5_K, &[0, 2]),
+    (GgmlType::Q6_K, &[208]),
 ];
 
 fn noise(seed: u64) -> impl Iterator<Item = u8> {
@@ -22,7 +22,7 @@ fn noise(seed: u64) -> impl Iterator<Item = u8> {
 }
 
 /// Random blocks with small factors of both signs, and the matrix that the loader makes of them.
-fn weights((dtype, factors): (TensorType, &[usize]), rows: usize) -> (TensorView<'static>, Matrix) {
+fn weights((dtype, factors): (GgmlType, &[usize]), rows: usize) -> (TensorView<'static>, Matrix) {
     let mut bytes: Vec<u8> = noise(1).take(dtype.bytes_for(&[rows, COLUMNS]).unwrap()).collect();
     for block in bytes.chunks_exact_mut(dtype.block().1) {
         factors.iter().for_each(|at| block[at + 1] = block[at + 1] & 0x87 | 0x20);
@@ -115,6 +115,6 @@ fn check_matmuls(name: &str, numbers: &[f32], matrix: &Matrix, bounded: fn(usize
 #[test]
 fn what_is_not_rows_of_whole_blocks_is_refused() {
     for (columns, bytes) in [(256, 0), (256, 143), (32, 144), (0, 144)] {
-        assert!(Packer::new(1).pack_blocks(columns, BlockFormat::Q4_K, &vec![0; bytes]).is_err(), "{columns}, {bytes}");
+        assert!(Packer::new(1).pack_blocks(columns, GgmlType::Q4_K, &vec![0; bytes]).is_err(), "{columns}, {bytes}");
     }
 }

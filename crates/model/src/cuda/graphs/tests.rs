@@ -11,7 +11,8 @@ use crate::cuda::mocks;
 use crate::cuda::padded::UNPREPARED;
 use crate::engine::{BackendChoice, Source};
 use crate::fast_paths::{FastPath, FastPaths};
-use crate::{Compute, Dtype, ModelEngine, Settings, bench};
+use crate::{Compute, ModelEngine, Settings, bench};
+use millrace_types::layout::Dtype;
 
 const SLOTS: usize = 24;
 

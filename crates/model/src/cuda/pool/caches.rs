@@ -7,7 +7,7 @@ use std::ops::Range;
 use millrace_checkpoint::ModelSpec;
 use millrace_checkpoint::spec::{Cache, KvShard, PageRun};
 use millrace_kernels::cuda::{CellRun, CellShape, ShardLayer};
-use millrace_types::layout::{Dtype, KvCacheDtype};
+use millrace_types::layout::{Dtype, KvDtype};
 use tch::{Kind, Tensor};
 
 use super::Pool;
@@ -50,7 +50,7 @@ pub(super) fn layers(
     computed: Dtype,
 ) -> Result<Vec<LayerCaches>, ModelError> {
     let (mut all, mut count, dtype, block_tokens) = (Vec::new(), 0, shard.map().dtype(), shard.whole_layout().block_tokens);
-    let kind = if dtype == KvCacheDtype::Fp8 { Kind::Uint8 } else { crate::tensors::kind(computed) };
+    let kind = if dtype == KvDtype::Fp8 { Kind::Uint8 } else { crate::tensors::kind(computed) };
     for (index, layer) in spec.layers.iter().enumerate() {
         let mut caches = Vec::new();
         for (cache, placed) in layer.caches.iter().zip(shard.caches_of(index)) {
@@ -64,7 +64,7 @@ pub(super) fn layers(
             count += 1;
         }
         let shape = attention_shape(spec, index, block_tokens, element(computed.into()))
-            .map(|shape| CellShape::new(shape, dtype == KvCacheDtype::Fp8));
+            .map(|shape| CellShape::new(shape, dtype == KvDtype::Fp8));
         let own = shard.layers().start + index;
         all.push(LayerCaches { shape, source: spec.kv_source(index), caches, pages: shard.map().pages(own..own + 1) });
     }

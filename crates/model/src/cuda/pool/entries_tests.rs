@@ -7,7 +7,7 @@ use millrace_checkpoint::spec::Cache;
 use millrace_checkpoint::{Checkpoint, ModelSpec};
 use millrace_kernels::KvSlab;
 use millrace_types::ids::Slot;
-use millrace_types::layout::{KvCacheDtype, KvDtype, KvLayout};
+use millrace_types::layout::{KvDtype, KvLayout};
 use tch::{Device, Kind, Tensor};
 
 use crate::backend::{Backend, CacheId, Loader, PassInput, Row};
@@ -15,7 +15,8 @@ use crate::cpu::{self, Cpu};
 use crate::cuda::{self, Cuda, mocks};
 use crate::fast_paths::FastPaths;
 use crate::forward::load;
-use crate::{Compute, Dtype, Settings};
+use crate::{Compute, Settings};
+use millrace_types::layout::Dtype;
 
 const TABLE: [Slot; 3] = [Slot(3), Slot(0), Slot(2)];
 /// Width and tokens of an entry of layer 1's caches after its first.
@@ -29,7 +30,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    fn new(dtype: Dtype, kv_dtype: KvCacheDtype) -> Self {
+    fn new(dtype: Dtype, kv_dtype: KvDtype) -> Self {
         let checkpoint = Checkpoint::open(&mocks::tiny("tiny-llama-gqa-tied")).unwrap();
         let mut spec = checkpoint.spec();
         spec.layers[1].caches.extend(ADDED.map(|(dim, tokens)| Cache::vectors(dim, tokens, None)));
@@ -121,12 +122,12 @@ fn entries_that_one_backend_writes_are_gathered_by_any() {
 #[test]
 fn entries_are_converted_to_the_kv_dtype_and_back() {
     for (kv_dtype, tolerance) in [(KvDtype::F32, 0.0), (KvDtype::Int8, 0.01)] {
-        let fixture = Fixture::new(Dtype::F32, kv_dtype.into());
+        let fixture = Fixture::new(Dtype::F32, kv_dtype);
         let slab = fixture.slab();
         fixture.write(fixture.cpu(&slab));
         fixture.check(fixture.cpu(&slab).0, tolerance);
     }
-    for (kv_dtype, tolerance) in [(Dtype::F32.into(), 0.0), (KvCacheDtype::Fp8, 1.0 / 32.0)] {
+    for (kv_dtype, tolerance) in [(Dtype::F32.into(), 0.0), (KvDtype::Fp8, 1.0 / 32.0)] {
         let fixture = Fixture::new(Dtype::F32, kv_dtype);
         let slab = fixture.slab();
         fixture.write(fixture.cuda(&slab, FastPaths::ALL));

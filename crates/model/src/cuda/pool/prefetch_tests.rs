@@ -4,15 +4,15 @@ use std::ops::Range;
 
 use millrace_checkpoint::Checkpoint;
 use millrace_types::device::Prefetch;
-use millrace_types::engine::Engine;
+use millrace_types::engine::StepInput;
 use millrace_types::ids::{AttemptId, Slot};
 use tch::{Device, Tensor};
 
-use crate::backend::Row;
 use crate::cuda::mocks::{self, Planted};
 use crate::engine::{BackendChoice, Source};
 use crate::fast_paths::FastPaths;
-use crate::{Compute, Dtype, ModelEngine, Settings, bench};
+use crate::{Compute, ModelEngine, Settings, bench};
+use millrace_types::layout::Dtype;
 
 const BLOCK_TOKENS: usize = 16;
 const DEVICE_BLOCKS: usize = 8;
@@ -20,7 +20,11 @@ const DEVICE_BLOCKS: usize = 8;
 const FIRST_NAN: usize = 40;
 
 /// The CUDA backend on the mock driver, and the CPU backend.
-struct Engines([ModelEngine; 2]);
+struct Engines {
+    engines: [ModelEngine; 2],
+    /// Every step asks for these, as a scheduler does until their sequence runs.
+    prefetches: Vec<Prefetch>,
+}
 
 impl Engines {
     fn new(model: &str, paths: FastPaths) -> Self {
@@ -33,15 +37,16 @@ impl Engines {
         for slot in FIRST_NAN..slots {
             (0..slab.layers()).for_each(|page| slab.write(slot, page).fill(0xff));
         }
-        Self(engines)
+        Self { engines, prefetches: Vec::new() }
     }
 
     /// Computes the tokens at `positions` of the sequence whose blocks begin at `first`. Returns whether both have the same logits.
     fn agree(&mut self, first: usize, positions: Range<usize>) -> bool {
         let tokens = Vec::from_iter(positions.clone().map(|at| ((at * at + first) % 200) as u32));
         let row = bench::greedy_row(&tokens, positions.start, first..first + positions.end.div_ceil(BLOCK_TOKENS));
-        let logits = |engine: &mut ModelEngine| engine.logits_of(&[Row::new(&row, true)], &mut |_| ()).unwrap();
-        let [got, want] = self.0.each_mut().map(|engine| Tensor::from_slice(&logits(engine)));
+        let step = StepInput { rows: vec![row], prefetches: self.prefetches.clone(), repeatable: false };
+        let logits = |engine: &mut ModelEngine| engine.logits(&step, &mut |_| ()).unwrap();
+        let [got, want] = self.engines.each_mut().map(|engine| Tensor::from_slice(&logits(engine)));
         mocks::relative_error(&got, &want) < 1e-4
     }
 
@@ -49,7 +54,7 @@ impl Engines {
     fn agree_beside_prefetch(&mut self, first: usize, positions: Range<usize>, blocks: usize) -> bool {
         let _late = Planted::new("late-prefetches");
         let table = (FIRST_NAN..FIRST_NAN + blocks).map(|slot| Slot(slot as u32)).collect();
-        self.0[0].prefetch(vec![Prefetch::new(AttemptId::default(), table)]);
+        self.prefetches = vec![Prefetch::new(AttemptId::default(), table)];
         self.agree(first, positions)
     }
 }

@@ -11,7 +11,8 @@ use crate::backend::recurrent::testing::drafts_leave_no_trace;
 use crate::cuda::mocks;
 use crate::engine::{BackendChoice, Source};
 use crate::fast_paths::{FastPath, FastPaths};
-use crate::{Compute, Dtype, ModelEngine, Settings, bench};
+use crate::{Compute, ModelEngine, Settings, bench};
+use millrace_types::layout::Dtype;
 
 /// Blocks of the host for each sequence.
 const BLOCKS: usize = 12;

@@ -55,7 +55,8 @@ impl Case {
         let ids = [0; 512];
         let step = rows.iter().zip(&tables).map(|((cached, new), table)| Row::of(&ids[..*new as usize], *cached as u32, table));
         let sequences = Sequences::of(&Vec::from_iter(step), BLOCK_TOKENS as usize, Some(0), Device::Cpu).unwrap();
-        let element = if kind == Kind::Float { millrace_kernels::Element::F32 } else { millrace_kernels::Element::Bf16 };
+        let element =
+            if kind == Kind::Float { millrace_simd::element::Element::F32 } else { millrace_simd::element::Element::Bf16 };
         let kernels = SparseKernels {
             ops: SparseOps::open(0, element, is_fp8).unwrap(),
             caches: vec![[TOKENS, RUNS].map(|cache| DeviceCache::of_view(view(cache))).into()],

@@ -7,8 +7,8 @@ use std::sync::OnceLock;
 
 use millrace_c10d::operator::Argument::{Bool, Float, Int, Tensor as T};
 use millrace_c10d::operator::{Operator, open_operators};
-use millrace_kernels::Element;
 use millrace_kernels::cuda::CellShape;
+use millrace_simd::element::Element;
 use tch::{Device, Kind, Tensor};
 
 use super::Kernels;

@@ -2,8 +2,9 @@
 //! else packed for our kernels, else in the engine's type.
 
 use millrace_checkpoint::spec::{self, Shard, Weight};
-use millrace_checkpoint::{Checkpoint, Code, QuantizedMatrix, TensorType, TensorView};
-use millrace_kernels::convert;
+use millrace_checkpoint::{Checkpoint, Code, QuantizedMatrix, TensorView};
+use millrace_ggml::GgmlType;
+use millrace_simd::convert;
 use tch::{Kind, Tensor};
 
 use super::marlin::{Marlin, MarlinForm};
@@ -12,7 +13,8 @@ use super::packed::{Packed, Target};
 use super::{Loader, side_by_side};
 use crate::backend::weights::Bytes;
 use crate::cuda::vllm::{Kernels, MarlinGemm};
-use crate::{Dtype, ModelError, tensors};
+use crate::{ModelError, tensors};
+use millrace_types::layout::Dtype;
 
 /// Weights that are dequantised in host memory at a time.
 const HOST_PIECE_NUMBERS: usize = 1 << 20;
@@ -187,5 +189,5 @@ fn kept(codes: QuantizedMatrix, target: &Target, capability: Option<(i32, i32)>)
 /// For rows whose blocks a rank's slice goes through.
 fn in_bf16(rows: &TensorView<'_>) -> TensorView<'static> {
     let bytes: Vec<u8> = bytemuck::cast_slice(&rows.converted(convert::rounded)).to_vec();
-    TensorView { dtype: TensorType::BF16, shape: rows.shape.clone(), bytes: bytes.into() }
+    TensorView { dtype: GgmlType::BF16, shape: rows.shape.clone(), bytes: bytes.into() }
 }

@@ -52,7 +52,6 @@ impl MarlinForm {
             Code::Fp8 => (MarlinType::Fp8, &[128]),
             Code::Fp4 => (MarlinType::Mxfp4, &[32]),
             Code::Nvfp4 => (MarlinType::Nvfp4, &[16]),
-            _ => return None,
         };
         let group_columns = match (matrix.scales.len() == matrix.rows, kind) {
             (true, MarlinType::Int4 | MarlinType::Fp8) => None,

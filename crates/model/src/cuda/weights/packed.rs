@@ -6,7 +6,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use millrace_checkpoint::{Code, CodebookFormat, CodebookMatrix, QuantizedMatrix, TensorType, TensorView};
+use millrace_checkpoint::{Code, CodebookFormat, CodebookMatrix, QuantizedMatrix, TensorView};
 use millrace_kernels::cuda::{PackedFormat, PackedMatrix, PackedOps, PackedRows};
 use tch::{Device, Kind, Tensor};
 
@@ -72,17 +72,8 @@ impl Packed {
 
     /// `view` must be of one of GGUF's block types.
     pub(super) fn of_blocks(view: &TensorView<'_>, target: &Target) -> Result<Self, ModelError> {
-        let format = match view.dtype {
-            TensorType::Q8_0 => PackedFormat::Q8_0,
-            TensorType::Q4_0 => PackedFormat::Q4_0,
-            TensorType::Q4_1 => PackedFormat::Q4_1,
-            TensorType::Q5_0 => PackedFormat::Q5_0,
-            TensorType::Q5_1 => PackedFormat::Q5_1,
-            TensorType::Q4_K => PackedFormat::Q4_K,
-            TensorType::Q5_K => PackedFormat::Q5_K,
-            TensorType::Q6_K => PackedFormat::Q6_K,
-            TensorType::F32 | TensorType::F16 | TensorType::BF16 => unreachable!("{:?} has no blocks", view.dtype),
-        };
+        assert!(view.dtype.block().0 > 1, "{:?} has no blocks", view.dtype);
+        let format = PackedFormat::Ggml(view.dtype);
         let form = Form { format, columns: view.shape[1], groups: 1, group_columns: Some(view.shape[1]) };
         Self::new(form, view.shape[0], [&view.bytes, &[], &[]], target)
     }
@@ -90,10 +81,8 @@ impl Packed {
     pub(super) fn of_codebook(matrix: &CodebookMatrix, target: &Target) -> Result<Self, ModelError> {
         // Each row has LUT4's table, so that matrices of different types can be joined.
         let (format, tables) = match matrix.format {
-            CodebookFormat::IQ4_NL => (PackedFormat::IQ4_NL, Vec::new()),
-            CodebookFormat::IQ4_XS => (PackedFormat::IQ4_XS, Vec::new()),
+            CodebookFormat::Ggml(dtype) => (PackedFormat::Ggml(dtype), Vec::new()),
             CodebookFormat::Lut4(table) => (PackedFormat::Lut4, table.map(i8::cast_unsigned).repeat(matrix.rows)),
-            other => unreachable!("no kernel for {other:?}"),
         };
         let form = Form { format, columns: matrix.columns, groups: 1, group_columns: Some(matrix.columns) };
         Self::new(form, matrix.rows, [&matrix.bytes, &tables, &[]], target)
@@ -262,6 +251,5 @@ fn scale_bytes(matrix: &QuantizedMatrix) -> (PackedFormat, Vec<u8>) {
             }
             (PackedFormat::Nvfp4, bytes)
         }
-        other => unreachable!("no kernel for {other:?}"),
     }
 }

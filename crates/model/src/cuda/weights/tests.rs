@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 
 use millrace_checkpoint::spec::{Parallel, Shard, Weight};
-use millrace_checkpoint::{Checkpoint, Code, QuantizedMatrix, TensorType, TensorView};
-use millrace_types::engine::Step;
+use millrace_checkpoint::{Checkpoint, Code, QuantizedMatrix, TensorView};
+use millrace_ggml::GgmlType;
+use millrace_types::engine::StepInput;
 use tch::{Device, Kind, Tensor};
 
 use super::linear::{self, Matrix};
@@ -16,7 +17,8 @@ use crate::cuda::mocks::{self, noise, relative_error};
 use crate::cuda::weights::Matmul;
 use crate::engine::{BackendChoice, Source};
 use crate::fast_paths::{FastPath, FastPaths};
-use crate::{Compute, Dtype, ModelEngine, Settings, bench};
+use crate::{Compute, ModelEngine, Settings, bench};
+use millrace_types::layout::Dtype;
 
 const H100: (i32, i32) = (9, 0);
 
@@ -64,7 +66,7 @@ fn assert_same(packed: &Packed, want: &Tensor, what: &str) {
 
 #[test]
 fn every_gguf_type_gives_its_weights() {
-    use TensorType::{Q4_0, Q4_1, Q4_K, Q5_0, Q5_1, Q5_K, Q6_K, Q8_0};
+    use GgmlType::{Q4_0, Q4_1, Q4_K, Q5_0, Q5_1, Q5_K, Q6_K, Q8_0};
     let _driver = mocks::ops();
     let (_, target) = loader(None, Dtype::F32);
     for dtype in [Q8_0, Q4_0, Q4_1, Q5_0, Q5_1, Q4_K, Q5_K, Q6_K] {
@@ -181,7 +183,9 @@ mod slow {
                 let mut engine = ModelEngine::new(Source::Checkpoint(&checkpoint), &checkpoint.spec(), settings, backend).unwrap();
                 let tokens: Vec<u32> = (0..25).map(|i| i * 37 % 200).collect();
                 let logits = [0..24, 24..25].map(|chunk| {
-                    engine.logits(&Step { rows: vec![bench::row(&tokens[chunk.clone()], chunk.start, 0..2)] }, &mut |_| ()).unwrap()
+                    engine
+                        .logits(&StepInput::new(vec![bench::greedy_row(&tokens[chunk.clone()], chunk.start, 0..2)]), &mut |_| ())
+                        .unwrap()
                 });
                 (Tensor::from_slice(&logits.concat()), engine.weight_bytes() as u64)
             });

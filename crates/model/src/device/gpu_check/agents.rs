@@ -6,16 +6,17 @@ use std::ops::ControlFlow;
 use std::time::Instant;
 
 use millrace_checkpoint::spec::GpuNeeds;
-use millrace_checkpoint::{AttentionKind, Extras, ModelConfig, ModelSpec};
+use millrace_checkpoint::{AttentionKind, ModelConfig, ModelSpec};
 use millrace_types::engine::{Engine, StepInput};
 use millrace_types::layout::KvLayout;
 use serde_json::json;
 
 use super::speed::{RESERVE_BYTES, llama_8b, median};
 use super::{Outcome, Report, Target};
+use crate::ModelEngine;
 use crate::bench::Agents;
 use crate::engine::{BackendChoice, Source};
-use crate::{Dtype, ModelEngine};
+use millrace_types::layout::Dtype;
 
 const LAYERS: usize = 80;
 /// The share of the host's free memory that the pool may take.
@@ -35,15 +36,15 @@ pub(super) fn measure((ordinal, target): (usize, Target), layers: Option<u16>, r
     };
     let agents = Agents::new(layout, config.vocab_size, Agents::CONTEXT);
     let backend = BackendChoice::Cuda { device_blocks: agents.blocks(), paths: target.paths };
-    let (spec, settings) = (ModelSpec::new(&config, &Extras::default()), target.settings(Dtype::Bf16, agents.blocks()));
+    let (spec, settings) = (ModelSpec::new(&config), target.settings(Dtype::Bf16, agents.blocks()));
     let engine = &mut ModelEngine::new(Source::Random(&config, layout), &spec, settings, backend)?;
     println!(
         "{} agents at {} tokens, on {} of {LAYERS} layers of an eighth of Llama 70B:",
         Agents::SEQUENCES,
         Agents::CONTEXT,
-        config.layers
+        config.layers.len()
     );
-    report.facts["agents"] = json!({"sequences": Agents::SEQUENCES, "context": Agents::CONTEXT, "layers": config.layers});
+    report.facts["agents"] = json!({"sequences": Agents::SEQUENCES, "context": Agents::CONTEXT, "layers": config.layers.len()});
     let mut note = |key: &str, what: &str, ms: f64| {
         println!("  {what}: {ms:.2} ms");
         report.facts["agents"][key] = json!(ms);
@@ -90,7 +91,7 @@ fn beside_prefetch(engine: &mut ModelEngine, agents: &Agents) -> Outcome<f64> {
 
 fn fits(config: &ModelConfig, layout: KvLayout, device_bytes: u64) -> bool {
     let pool_bytes = (Agents::new(layout, config.vocab_size, Agents::CONTEXT).blocks() * layout.block_bytes()) as u64;
-    let weight_bytes = GpuNeeds::weight_bytes(&ModelSpec::new(config, &Extras::default()), Dtype::Bf16);
+    let weight_bytes = GpuNeeds::weight_bytes(&ModelSpec::new(config), Dtype::Bf16);
     let fits_host = crate::memory::room::free_bytes(0).is_none_or(|free| pool_bytes <= free / 100 * HOST_PERCENT);
     fits_host && weight_bytes + pool_bytes + RESERVE_BYTES <= device_bytes
 }

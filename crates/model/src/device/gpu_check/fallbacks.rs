@@ -5,17 +5,17 @@
 use std::time::Instant;
 
 use millrace_c10d::memory::release_cached;
-use millrace_checkpoint::{Checkpoint, Extras, ModelSpec};
+use millrace_checkpoint::{Checkpoint, ModelSpec};
 use millrace_types::engine::StepRow;
 use millrace_types::layout::KvLayout;
 use serde_json::{Value, json};
 
 use super::speed::{Shape, llama_8b, median};
 use super::{Outcome, Report, Target};
-use crate::Dtype;
 use crate::device::probe::{Loaded, Probe, VOCAB};
 use crate::fast_paths::{FastPath, FastPaths};
 use crate::forward::Forward;
+use millrace_types::layout::Dtype;
 
 const SHAPES: [Shape; 4] = [
     Shape { prefill: (2048, 0), decodes: 0, context: 0 },
@@ -79,7 +79,7 @@ impl<'a> Bench<'a> {
             }
             None => {
                 let (config, layout) = llama_8b(2);
-                (ModelSpec::new(&config, &Extras::default()).excerpt(VOCAB), layout)
+                (ModelSpec::new(&config).excerpt(VOCAB), layout)
             }
         };
         let (mut steps, mut blocks) = (Vec::new(), 0);

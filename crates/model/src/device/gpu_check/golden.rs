@@ -15,7 +15,8 @@ use super::{Outcome, Report, Target, sampling, start};
 use crate::backend::Row;
 use crate::bench::greedy_row;
 use crate::device::probe::relative_error;
-use crate::{Dtype, ModelEngine, Settings};
+use crate::{ModelEngine, Settings};
+use millrace_types::layout::Dtype;
 
 pub(super) const FILE: &str = "golden.jsonl";
 
@@ -230,7 +231,7 @@ fn beside_a_load(
             slots.for_each(|slot| slab.write(*slot, page.into()).copy_from_slice(&stored.read(*slot, page.into())));
         };
         history.iter().for_each(|slot| (0..layout.layers.into()).for_each(|page| slab.write(*slot, page).fill(0xff)));
-        let ahead = engine.layer_pages_max();
+        let ahead = engine.info().layer_pages_max;
         (0..ahead).for_each(arrive);
         let mut input = StepInput::new(vec![sequence.row(usize::MAX)]);
         input.repeatable = true;

@@ -21,9 +21,11 @@ use crate::backend::recurrent;
 use crate::device::probe::WRONG_STEP_AHEAD;
 use crate::fast_paths::FastPath;
 use crate::open::ModelOptions;
-use crate::pool_size::{PoolSize, StepLimits};
 use crate::ranks::child_rank;
-use crate::{Dtype, startup};
+use crate::startup;
+use millrace_checkpoint::spec::GpuStep;
+use millrace_options::PoolSize;
+use millrace_types::layout::Dtype;
 
 /// Begins a line with a verdict as JSON. NCCL logs to the same output.
 const VERDICT: &str = "verdict ";
@@ -126,7 +128,7 @@ fn load_and_check(args: &Args, path: &Path, verdict: &mut Value) -> Outcome {
     if args.ranks_golden {
         model.slots = BLOCKS.max(golden::blocks(path, Checkpoint::open(path)?.kv_layout(dtype.into(), BLOCK_TOKENS))?);
     }
-    let mut opened = compute.open_sized(&model, 1, PoolSize::Blocks, StepLimits::new(STEP_TOKENS, STEP_ROWS))?;
+    let mut opened = compute.open_sized(&model, 1, PoolSize::Blocks, GpuStep::new(STEP_TOKENS, STEP_ROWS))?;
     let (gpu, graphs) = (opened.engine.gpu().unwrap_or_default(), FastPath::Graphs.to_string());
     let mut decode_faults = Vec::new();
     let mut other_faults = Vec::new();
@@ -135,7 +137,7 @@ fn load_and_check(args: &Args, path: &Path, verdict: &mut Value) -> Outcome {
         faults.push(format!("{path}: {reason}"));
     }
     let mut warnings = Vec::new();
-    for (what, cure) in opened.engine.warnings() {
+    for (what, cure) in opened.engine.info().warnings {
         match what.starts_with(WRONG_STEP_AHEAD) {
             true => decode_faults.push(what),
             false => warnings.push(format!("{what}; {cure}")),
@@ -154,12 +156,14 @@ fn load_and_check(args: &Args, path: &Path, verdict: &mut Value) -> Outcome {
 
 /// Without drafts, so that steps are launched ahead.
 fn engine_flags(args: &Args) -> Outcome<EngineFlags> {
-    let mut flags = EngineFlags::default();
-    flags.device = args.device.to_string().parse()?;
-    flags.libtorch_decoder = true;
-    flags.language_model_only = true;
-    flags.speculative_tokens = 0;
-    flags.fast_paths = args.fast_paths.clone();
+    let mut flags = EngineFlags {
+        device: args.device.to_string().parse()?,
+        libtorch_decoder: true,
+        language_model_only: true,
+        speculative_tokens: 0,
+        fast_paths: args.fast_paths.clone(),
+        ..EngineFlags::default()
+    };
     flags.fast_paths.skip_fast_path_check = false;
     flags.parallel.tensor_parallel_size = args.tensor_parallel_size;
     Ok(flags)

@@ -7,8 +7,7 @@ use std::time::Instant;
 
 use millrace_checkpoint::spec::GpuNeeds;
 use millrace_checkpoint::{
-    Architecture, Attention, AttentionKind, Checkpoint, Extras, Grouped, Mlp, MlpKind, ModelConfig, ModelSpec, Norm, NormKind,
-    Positions, Rope, Scaling,
+    Attention, AttentionKind, Checkpoint, Grouped, Mlp, MlpKind, ModelConfig, ModelSpec, Positions, Rope, Scaling,
 };
 use millrace_types::device::Prefetch;
 use millrace_types::engine::{Engine, StepInput, StepRow};
@@ -21,7 +20,8 @@ use tch::{Cuda, Device, Kind, Tensor};
 use super::{Outcome, Report, Target, start};
 use crate::bench::{add_agent_options, greedy_row};
 use crate::engine::{BackendChoice, Source};
-use crate::{Dtype, ModelEngine, pool_size};
+use crate::{ModelEngine, pool_size};
+use millrace_types::layout::Dtype;
 
 /// New and cached tokens of a prompt.
 const PREFILLS: [(usize, usize); 8] =
@@ -188,13 +188,13 @@ fn load(
         ));
     }
     let fitting = layers.map_or(2..=LAYERS, |layers| layers..=layers).rev().map(llama_8b).find_map(|(config, layout)| {
-        let spec = ModelSpec::new(&config, &Extras::default());
+        let spec = ModelSpec::new(&config);
         Some((slots(&spec, layout)?, config, layout, spec))
     });
     let (slots, config, layout, spec) = fitting.ok_or_else(too_small)?;
     let backend = BackendChoice::Cuda { device_blocks: device_blocks(slots), paths: target.paths };
     let engine = ModelEngine::new(Source::Random(&config, layout), &spec, target.settings(Dtype::Bf16, slots), backend)?;
-    let name = if config.layers == LAYERS { "llama-8b".into() } else { format!("llama-8b-{}-layers", config.layers) };
+    let name = if config.layers.len() == LAYERS { "llama-8b".into() } else { format!("llama-8b-{}-layers", config.layers.len()) };
     Ok((name, spec, engine))
 }
 
@@ -255,29 +255,13 @@ pub(super) fn median(mut run: impl FnMut() -> Outcome<f64>) -> Outcome<f64> {
 /// Llama-3-8B's shape.
 pub(super) fn llama_8b(layers: usize) -> (ModelConfig, KvLayout) {
     let grouped = Grouped { kv_heads: 8, head_dim: 128, joined: false, norms: false };
-    let attention = Attention {
-        heads: 32,
-        kind: AttentionKind::Grouped(grouped),
-        qkv_bias: false,
-        output_bias: false,
-        scale: 1.0 / 128f64.sqrt(),
-        windows: vec![None; layers],
-    };
+    let attention = Attention::new(32, AttentionKind::Grouped(grouped));
     let config = ModelConfig {
         name: "random-8b".into(),
-        architecture: Architecture::Llama,
         vocab_size: 128_256,
-        hidden_size: 4096,
-        layers,
-        norm: Norm { kind: NormKind::Rms, eps: 1e-5 },
         positions: Positions::Rotary(Rope { theta: 5e5, scaling: Scaling::Plain }),
-        attention,
-        mlp: Mlp { width: 14_336, kind: MlpKind::SwiGlu },
-        experts: None,
         max_positions: POSITIONS,
-        tie_word_embeddings: false,
-        bos: None,
-        eos: vec![],
+        ..ModelConfig::dense(4096, layers, attention, Mlp::new(14_336, MlpKind::SwiGlu))
     };
     let (parts, kv_heads, head_dim) = config.attention.cached();
     let (kv_heads, head_dim, block_tokens) = (kv_heads as u16, head_dim as u16, BLOCK_TOKENS as u16);

@@ -8,12 +8,13 @@ use millrace_types::engine::Engine;
 use serde_json::json;
 
 use super::{Outcome, Report, Target};
+use crate::ModelEngine;
 use crate::device::default_step;
 use crate::device::probe::Probe;
 use crate::engine::{BackendChoice, Source};
-use crate::pool_size::StepLimits;
 use crate::warm_up::WarmUp;
-use crate::{Dtype, ModelEngine};
+use millrace_checkpoint::spec::GpuStep;
+use millrace_types::layout::Dtype;
 
 /// The context that a tiny model is given. The pools of its measurement and of its warm-up hold about half of it.
 const POSITIONS: usize = 2048;
@@ -30,9 +31,7 @@ pub(super) fn check(checkpoint: &Checkpoint, target: Target, report: &mut Report
         return;
     }
     let target = Target { paths: target.paths.offloading_kv(true), ..target };
-    let mut limits = StepLimits::new(0, 0);
-    limits.tokens = STEP_TOKENS;
-    limits.rows = STEP_ROWS;
+    let limits = GpuStep { tokens: STEP_TOKENS, rows: STEP_ROWS };
     report.check(&checkpoint.default_name(), "measurement and warm-up in bf16", || {
         let settings = target.settings(Dtype::Bf16, 2 * DEVICE_BLOCKS);
         Probe { checkpoint, spec: &spec, settings }.measured(target.paths, limits)?;
@@ -68,13 +67,13 @@ pub(super) fn time_warm_up(
     Ok(())
 }
 
-fn default_limits(ordinal: usize) -> StepLimits {
+fn default_limits(ordinal: usize) -> GpuStep {
     let step = default_step(ordinal).unwrap_or(defaults::CPU_STEP);
-    StepLimits::new(step.tokens, step.sequences)
+    GpuStep::new(step.tokens, step.sequences)
 }
 
 /// Also fails where a node would only warn.
-fn warm_up(engine: &mut ModelEngine, spec: &ModelSpec, Target { device, paths }: Target, limits: StepLimits) -> Outcome {
+fn warm_up(engine: &mut ModelEngine, spec: &ModelSpec, Target { device, paths }: Target, limits: GpuStep) -> Outcome {
     let blocks = engine.device_report().map_or(0, |report| report.blocks as usize);
     let warm_up = WarmUp { device, paths, limits, blocks, positions: spec.max_positions, captures: true };
     warm_up.run(engine)?.map_or(Ok(()), |error| Err(error.into()))

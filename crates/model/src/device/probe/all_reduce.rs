@@ -128,7 +128,8 @@ mod tests {
     use tch::Device;
 
     use super::*;
-    use crate::{Compute, Dtype};
+    use crate::Compute;
+    use millrace_types::layout::Dtype;
 
     /// Rank 0 of two. It gets so many numbers of the other's part.
     struct Adding(i64);

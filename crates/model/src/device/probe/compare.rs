@@ -15,9 +15,10 @@ use super::{Loaded, Probe, VOCAB};
 use crate::cuda::{LargeSteps, Reference, check_copies};
 use crate::fast_paths::{FastPath, FastPaths};
 use crate::forward::Forward;
-use crate::pool_size::StepLimits;
 use crate::startup::{self, Phase};
-use crate::{Compute, Dtype, ModelError, Settings};
+use crate::{Compute, ModelError, Settings};
+use millrace_checkpoint::spec::GpuStep;
+use millrace_types::layout::Dtype;
 
 /// What the check has found.
 pub(super) struct Verdict {
@@ -39,7 +40,7 @@ impl Verdict {
 
 impl Probe<'_> {
     /// Fails if the device is lost, a library is missing, or only the plain path is left and that is wrong too.
-    pub(super) fn compare(&self, asked: FastPaths, steps: StepLimits) -> Result<Verdict, ModelError> {
+    pub(super) fn compare(&self, asked: FastPaths, steps: GpuStep) -> Result<Verdict, ModelError> {
         startup::enter(Phase::Check);
         let (excerpt, plain) = (self.excerpt(), asked.plain());
         let reference = self.reference(&excerpt, plain)?;
@@ -73,7 +74,7 @@ impl Probe<'_> {
     }
 
     /// `None` if all of `paths` are right in the largest steps.
-    fn compare_large(&self, excerpt: &ModelSpec, paths: FastPaths, steps: StepLimits) -> Result<Option<Verdict>, ModelError> {
+    fn compare_large(&self, excerpt: &ModelSpec, paths: FastPaths, steps: GpuStep) -> Result<Option<Verdict>, ModelError> {
         let large = LargeSteps::new(steps, excerpt, self.layout(excerpt));
         let (exact, spec) = self.exact(excerpt);
         let load = |probe: &Self, spec: &ModelSpec, paths| probe.load(spec, large.blocks(probe.layout(spec)), paths);

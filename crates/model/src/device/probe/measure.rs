@@ -7,15 +7,16 @@ use tch::Device;
 use super::{Gpu, Probe};
 use crate::ModelError;
 use crate::fast_paths::FastPaths;
-use crate::pool_size::{self, StepLimits};
+use crate::pool_size;
 use crate::warm_up::WorstSteps;
+use millrace_checkpoint::spec::GpuStep;
 
 /// Prompt scoring and speculation have up to so many rows of logits, whatever `--max-num-seqs` says.
 const LOGIT_ROWS_MIN: usize = 64;
 
 impl Probe<'_> {
     /// Sets the bytes of a step in `gpu`.
-    pub(super) fn measure(&self, paths: FastPaths, mut limits: StepLimits, gpu: &mut Gpu) -> Result<(), ModelError> {
+    pub(super) fn measure(&self, paths: FastPaths, mut limits: GpuStep, gpu: &mut Gpu) -> Result<(), ModelError> {
         // Only the leader has the LM head.
         let excerpt = self.spec.excerpt(if self.spec.placement.rank.is_leader() { usize::MAX } else { super::VOCAB });
         let (layout, blocks_max) = (self.layout(&excerpt), gpu.total_bytes as usize / self.layout(self.spec).block_bytes());

@@ -12,12 +12,13 @@ use millrace_types::layout::KvLayout;
 use millrace_types::sampling::{Sampling, mix};
 
 use super::{Loaded, Probe, sampling};
+use crate::ModelError;
 use crate::backend::GraphMode;
 use crate::bench::greedy_row;
 use crate::fast_paths::{FastPath, FastPaths};
 use crate::forward::{Forward, Stage};
 use crate::sampler::{self, Output, RowSample};
-use crate::{Dtype, ModelError};
+use millrace_types::layout::Dtype;
 
 /// The first spans several parts of the paged kernel.
 const PROMPTS: [usize; 6] = [150, 33, 17, 9, 2, 1];

@@ -28,7 +28,7 @@ impl Memory {
         let states = KvSlab::new(layout.kv.cell_bytes(), layout.state_pages.into(), kv.slots())?;
         Ok(Self {
             slabs: Arc::new(vec![kv, states]),
-            pages: HeadPages::new(head.id, layout.pages()),
+            pages: HeadPages { id: head.id, count: layout.pages() },
             block_tokens: layout.kv.block_tokens.into(),
             width: head.spec.state_width(),
             kind: tensors::kind(layout.state_dtype),
@@ -36,7 +36,7 @@ impl Memory {
     }
 
     pub(super) fn shared(&self) -> HeadKv {
-        HeadKv::new(self.pages, self.slabs.clone())
+        HeadKv { pages: self.pages, memory: self.slabs.clone() }
     }
 
     pub(super) const fn block_tokens(&self) -> usize {

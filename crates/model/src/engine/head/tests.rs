@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use millrace_checkpoint::Checkpoint;
 use millrace_checkpoint::spec::Parallel;
-use millrace_core::batch::{Batch, BatchConfig, SchedulerInput, SchedulerOutput};
+use millrace_scheduler::batch::{Batch, BatchConfig, SchedulerInput, SchedulerOutput};
 use millrace_types::engine::Engine;
 use millrace_types::identity::{Fingerprint, TenantKey};
 use millrace_types::ids::{AttemptId, ReplicaId, RequestId, Time};
@@ -16,7 +16,8 @@ use serde_json::{Value, json};
 use super::*;
 use crate::engine::Source;
 use crate::sampler::greedy;
-use crate::{Compute, Dtype, tensors};
+use crate::{Compute, tensors};
+use millrace_types::layout::Dtype;
 
 const SLOTS: usize = 48;
 const DEEPSEEK: &str = "tiny-deepseek-v3-mtp";
@@ -89,7 +90,7 @@ impl Node {
             waiting_max: 8,
             fingerprint: Fingerprint::default(),
         });
-        batch.enable_speculation(engine.speculation());
+        batch.enable_speculation(engine.info().speculation);
         Self { engine, batch, requests: 0 }
     }
 
@@ -130,7 +131,7 @@ impl Node {
             trace: [0; 25],
         });
         (assignment.options, self.requests) = (options.clone(), self.requests + 1);
-        self.batch.feed(Time(0), SchedulerInput::Add { assignment, keep_windows: false });
+        self.batch.feed(Time(0), SchedulerInput::Add(assignment));
     }
 
     /// The logits of each draft token of a request that runs alone, and its cached tokens.

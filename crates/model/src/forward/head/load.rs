@@ -14,7 +14,8 @@ use crate::cpu::{self, Cpu};
 use crate::cuda::{self, Cuda, CudaSetup};
 use crate::engine::BackendChoice;
 use crate::forward::Decoder;
-use crate::{ModelError, Settings, Switch};
+use crate::{ModelError, Settings};
+use millrace_options::Switch;
 
 /// What a head is made of.
 pub(crate) struct HeadSetup<'a> {
@@ -88,7 +89,6 @@ impl<B: TensorOps> Combine<B> {
                 tap_norms: tap_norms.iter().map(|norm| loader.norm(norm)).collect::<Result<_, _>>()?,
                 projection: loader.linear(projection)?,
             },
-            other => unreachable!("no head combines states so: {other:?}"),
         })
     }
 }
@@ -99,7 +99,6 @@ impl<B: TensorOps> Input<B> {
             HeadInput::Projected(both) => Fusion::Projected(loader.linear(both)?),
             HeadInput::Summed([embedding, stream]) => Fusion::Summed([loader.linear(embedding)?, loader.linear(stream)?]),
             HeadInput::Concatenated { normed_residual, .. } => Fusion::Concatenated { normed_residual: *normed_residual },
-            other => unreachable!("no head has such an input: {other:?}"),
         };
         Ok(Self { embedding_norm: loader.norm(&spec.embedding_norm)?, hidden_norm: loader.norm(&spec.hidden_norm)?, fusion })
     }

@@ -10,14 +10,15 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, Sender, channel};
 
 use millrace_checkpoint::spec::{KvShard, Parallel};
-use millrace_kernels::Element;
+use millrace_simd::element::Element;
 use millrace_types::ids::Slot;
 use millrace_types::layout::KvDtype;
 use tch::Device;
 
 use super::*;
+use crate::Compute;
 use crate::backend::{Sample, element};
-use crate::{Compute, Dtype};
+use millrace_types::layout::Dtype;
 
 const SLOTS: usize = 8;
 const CPU: BackendChoice = BackendChoice::CPU;
@@ -294,7 +295,7 @@ fn a_stage_may_be_only_an_mlp() {
     for (checkpoint, backend) in
         ["tiny-nemotron-h", "tiny-nemotron-h-biases"].map(open).iter().flat_map(|it| [(it, CPU), (it, CUDA)])
     {
-        let stages = checkpoint.config.layers;
+        let stages = checkpoint.config.layers.len();
         Case::f32(checkpoint, backend).check(&[Parallel::new(1, stages, false), Parallel::new(2, stages, true)], 1e-4);
     }
 }
@@ -387,7 +388,7 @@ mod slow {
     fn other_dtypes_and_matmuls() {
         let plain = Compute { threads: 1, switch: Switch::Never, ..Compute::default() };
         let int8 = Compute { kv_dtype: Some(KvDtype::Int8), ..plain };
-        let q8_0 = Compute { weights: crate::compute::Weights::Q8_0, ..plain };
+        let q8_0 = Compute { weights: millrace_options::Weights::Q8_0, ..plain };
         let libtorch = Compute { switch: Switch::Above(1), ..plain };
         let cases = [(CPU, Dtype::Bf16, plain), (CPU, Dtype::Bf16, int8), (CPU, Dtype::Bf16, q8_0), (CUDA, Dtype::Bf16, plain)];
         for checkpoint in &["tiny-llama-mha", "tiny-llama-heads-128", "tiny-qwen3-5", "tiny-gpt2"].map(open) {

@@ -12,9 +12,10 @@ use millrace_options::defaults::GPU_MEMORY_UTILIZATION;
 use millrace_types::device::KvOffload;
 use millrace_types::layout::KvLayout;
 
-use super::{AUTO_PERCENT, BLOCKS_MIN, Budget, PoolError, PoolSize};
-use crate::Dtype;
+use super::{AUTO_PERCENT, BLOCKS_MIN, Budget, PoolError};
 use crate::fast_paths::{FastPath, FastPaths};
+use millrace_options::PoolSize;
+use millrace_types::layout::Dtype;
 
 pub(crate) const CUDA_BYTES: u64 = GpuNeeds::CUDA_BYTES;
 /// The share of a machine's memory that its nodes may take. The system cannot reclaim page-locked memory, and needs some itself.

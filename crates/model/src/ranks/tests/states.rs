@@ -88,7 +88,7 @@ fn rejected_drafts_leave_no_trace_on_any_rank() {
         let (mut plain, mut drafting) = (start(HYBRID, 2, layout).0, start_with(HYBRID, 2, &flags, device).0);
         let (spec, kv) = (Checkpoint::open(Path::new(HYBRID)).unwrap().spec(), plain.identity.layout);
         let pages: Vec<usize> = spec.page_map(kv).state_pages(0..spec.layers.len()).collect();
-        assert!(drafting.engine.speculation().rows_max >= 12, "{flags}");
+        assert!(drafting.engine.info().speculation.rows_max >= 12, "{flags}");
         drafts_leave_no_trace(
             (&mut *plain.engine, &plain.slab),
             (&mut *drafting.engine, &drafting.slab),

@@ -7,8 +7,8 @@ use std::collections::VecDeque;
 use std::ops::ControlFlow;
 use std::time::Instant;
 
-use millrace_core::engine::{Engine, EngineError, LateMasks, StepInput, StepOutput};
-use millrace_core::ids::TokenId;
+use millrace_types::engine::{Engine, EngineError, LateMasks, StepInput, StepOutput};
+use millrace_types::ids::TokenId;
 
 use super::{Order, Worker, guarded};
 
@@ -112,12 +112,12 @@ fn launch(engine: &mut dyn Engine, step: StepInput) -> Step {
 mod tests {
     use std::sync::Arc;
 
-    use millrace_core::engine::{OnLayer, RowOptions, Sampled, SampledToken, StepRow};
-    use millrace_core::ids::AttemptId;
-    use millrace_core::node::NodeInput;
+    use millrace_scheduler::node::NodeInput;
+    use millrace_types::engine::{OnLayer, RowOptions, SampledToken, StepRow};
+    use millrace_types::ids::AttemptId;
     use parking_lot::Mutex;
 
-    use super::super::{Compute, Event};
+    use super::super::{Compute, Event, Overlap};
     use super::*;
 
     /// Samples its position, and logs its calls. It launches the steps at some positions.
@@ -137,14 +137,6 @@ mod tests {
     }
 
     impl Engine for Logged {
-        fn step(&mut self, _: &millrace_core::engine::Step, _: &mut dyn FnMut(u16)) -> Result<Vec<Sampled>, EngineError> {
-            unreachable!("a node executes or submits")
-        }
-
-        fn schedules_async(&self) -> bool {
-            true
-        }
-
         fn can_launch(&self, step: &StepInput) -> bool {
             self.launches.contains(&step.rows[0].start)
         }
@@ -175,7 +167,7 @@ mod tests {
     fn calls(launches: &'static [u32], has_grammar: bool) -> String {
         let ((events_tx, mut events), calls) = (tokio::sync::mpsc::channel(8), Arc::default());
         let engine = Logged { launches, calls: Arc::clone(&calls), launched: VecDeque::new() };
-        let mut compute = Compute::start(Box::new(engine), events_tx, true).unwrap();
+        let mut compute = Compute::start(Box::new(engine), Overlap::Async, events_tx, true).unwrap();
         for (planned, token) in [(0..2, 1), (2..3, 2), (3..3, 3)] {
             if has_grammar && token > 1 {
                 // The node has a turn before the masks are there.
@@ -183,11 +175,10 @@ mod tests {
                 compute.give_masks(LateMasks::new());
             }
             for start in planned {
-                let mut row = StepRow::new(AttemptId::default(), vec![0], start, Vec::new());
-                row.follows = (start > 0).then_some(0);
-                let mut options = RowOptions::new(row.attempt, Arc::default(), 0);
-                options.awaits_mask = has_grammar && start > 0;
-                row.options = Some(options);
+                let attempt = AttemptId::default();
+                let options = RowOptions { awaits_mask: has_grammar && start > 0, ..RowOptions::new(attempt, Arc::default(), 0) };
+                let follows = (start > 0).then_some(0);
+                let row = StepRow { follows, options: Some(options), ..StepRow::new(attempt, vec![0], start, Vec::new()) };
                 assert!(compute.begin(StepInput::new(vec![row])));
             }
             compute.collect();

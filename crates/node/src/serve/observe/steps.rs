@@ -5,8 +5,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use millrace_core::engine::StepInput;
-use millrace_core::message::{RECENT_STEPS_MAX, RecentStep};
+use millrace_types::engine::StepInput;
+use millrace_types::message::{RECENT_STEPS_MAX, RecentStep};
 
 const CLASSES_MAX: usize = 2048;
 /// The steps that are kept of a class, and the fewest that say something of the engine. A busy host delays some steps, but not all.
@@ -107,8 +107,8 @@ impl StepTimes {
 
 #[cfg(test)]
 mod tests {
-    use millrace_core::engine::StepRow;
-    use millrace_core::ids::AttemptId;
+    use millrace_types::engine::StepRow;
+    use millrace_types::ids::AttemptId;
 
     use super::*;
 

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use quinn::RecvStream;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::lane::Lane;
 use crate::serve::cpu_wait::CpuWait;
+use millrace_net::lane::Lane;
 
 const STREAM_BYTES: usize = 2 << 20;
 /// The target stops reading after this time.
@@ -23,8 +23,6 @@ const STARVED_ONE_IN: u32 = 5;
 pub(super) struct Arrival {
     /// 0 if the target was starved.
     mean_bytes_per_s: u64,
-    /// The rate of the fastest part, which a sender of release 0.6 reads.
-    peak_bytes_per_s: u64,
 }
 
 impl Arrival {
@@ -34,19 +32,16 @@ impl Arrival {
             ((to.1 - from.1) as f64 / (to.0 - from.0).as_secs_f64().max(1e-6)) as u64
         };
         let later = &marks[(marks.len() - 1) / 2..];
-        let mean_bytes_per_s = rate(&later[0], &later[later.len() - 1]).max(1);
-        let whole_parts = later.windows(2).filter(|part| part[1].1 - part[0].1 >= PART_BYTES);
-        let peak_bytes_per_s = whole_parts.map(|part| rate(&part[0], &part[1])).fold(mean_bytes_per_s, u64::max);
-        Self { mean_bytes_per_s, peak_bytes_per_s }
+        Self { mean_bytes_per_s: rate(&later[0], &later[later.len() - 1]).max(1) }
     }
 
     pub(super) fn encode(self) -> Vec<u8> {
-        [self.mean_bytes_per_s.to_le_bytes(), self.peak_bytes_per_s.to_le_bytes()].concat()
+        self.mean_bytes_per_s.to_le_bytes().to_vec()
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Result<Self> {
-        let ([mean, peak], []) = bytes.as_chunks() else { bail!("the target's answer is no rate") };
-        Ok(Self { mean_bytes_per_s: u64::from_le_bytes(*mean), peak_bytes_per_s: u64::from_le_bytes(*peak) })
+        let Ok(mean) = bytes.try_into() else { bail!("the target's answer is no rate") };
+        Ok(Self { mean_bytes_per_s: u64::from_le_bytes(mean) })
     }
 
     /// The rate of the link; 0 if the hosts were too busy to tell.
@@ -91,7 +86,7 @@ pub(super) async fn receive(mut stream: RecvStream) -> Result<Arrival> {
     }
     marks.push((began.elapsed(), bytes));
     let arrival = Arrival::of(&marks);
-    Ok(if was_starved(cpu, began) { Arrival { mean_bytes_per_s: 0, ..arrival } } else { arrival })
+    Ok(if was_starved(cpu, began) { Arrival { mean_bytes_per_s: 0 } } else { arrival })
 }
 
 #[cfg(test)]

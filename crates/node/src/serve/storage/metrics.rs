@@ -1,6 +1,6 @@
 //! A node's metrics of its tiers, and its log lines about KV that they lose.
 
-use millrace_core::message::{StorageFault, StoreLoad, TierLoad};
+use millrace_types::message::{StorageFault, StoreLoad, TierLoad};
 use prometheus::{IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry};
 
 type Series = (&'static str, &'static str, fn(&StoreLoad) -> u64);
@@ -59,8 +59,8 @@ pub(in crate::serve) fn log_fault(fault: &StorageFault) {
 }
 
 /// Says what an exiting node has passed on to others.
-pub(in crate::serve) fn log_drain(progress: millrace_core::message::DrainProgress) {
-    let millrace_core::message::DrainProgress { moved_prefixes, moved_tokens, left_prefixes, left_tokens, .. } = progress;
+pub(in crate::serve) fn log_drain(progress: millrace_types::message::DrainProgress) {
+    let millrace_types::message::DrainProgress { moved_prefixes, moved_tokens, left_prefixes, left_tokens, .. } = progress;
     if progress.pending_prefixes > 0 {
         tracing::warn!(
             moved_prefixes,

@@ -2,8 +2,8 @@
 
 use anyhow::{Result, ensure};
 use bytesize::ByteSize;
-use millrace_core::tier::{Limits, TierConfig};
 use millrace_options::TierOptions;
+use millrace_scheduler::tier::{Limits, TierConfig};
 
 /// Applies the flags to `config`, for records of `record_bytes`.
 pub(super) fn config(options: &TierOptions, record_bytes: u64, mut config: TierConfig) -> Result<TierConfig> {

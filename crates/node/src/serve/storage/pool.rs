@@ -3,8 +3,8 @@
 use std::io;
 use std::time::{Duration, Instant};
 
-use millrace_core::ids::Slot;
 use millrace_storage::{FillPages, Page, PageRow, Pool, Record};
+use millrace_types::ids::Slot;
 use parking_lot::Mutex;
 
 use crate::serve::receiving::StreamContext;

@@ -9,12 +9,13 @@ use std::path::Path;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, SystemTime};
 
-use millrace_core::identity::{Fingerprint, Owner};
-use millrace_core::ids::{AttemptId, BlockHash, Generation, Slot};
-use millrace_core::message::{Evict, FaultKind};
-use millrace_core::tier::run::{Location, RunPages, RunRead, RunWrite};
-use millrace_core::tier::{Done, Key, Opened, Quotas, Read, Usage};
+use millrace_scheduler::tier::run::{BatchRead, Location, RunPages, RunRead, RunWrite};
+use millrace_scheduler::tier::shared::Group;
+use millrace_scheduler::tier::{Done, Key, Opened, PlainWrite, Quotas, Read, Usage};
 use millrace_storage::{Page, PageRow, Pool, Record};
+use millrace_types::identity::{Fingerprint, Owner};
+use millrace_types::ids::{AttemptId, BlockHash, Generation, Slot};
+use millrace_types::message::{Evict, FaultKind};
 use parking_lot::Mutex;
 
 use super::*;
@@ -92,23 +93,36 @@ impl Tier {
         opened.unwrap()
     }
 
-    /// Writes a chain of plain records.
+    fn config(&self) -> &Config {
+        self.threads.as_ref().unwrap().driver().config()
+    }
+
+    /// Writes a chain with a file for each block.
     fn write(&self, chain: u8, blocks: u32, keep_us: u64) -> Vec<Key> {
-        let keys = Vec::from_iter((0..blocks).map(|at| key(chain, at)));
-        for key in &keys {
-            let done = self.run(Job::Write { key: *key, slot: Slot(1), keep_us });
-            assert!(matches!(done, Done::Written(_, Ok(true))), "{done:?}");
+        for at in 0..blocks {
+            let done = self.run(match self.config().medium {
+                Medium::Disk => write_run(chain, at..at + 1, keep_us),
+                Medium::Shared => Job::WritePlain(PlainWrite { key: key(chain, at), slot: Slot(1), keep_us, is_bare: false }),
+            });
+            assert!(matches!(done, Done::WrittenRun(Ok(1)) | Done::Written(_, Ok(true))), "{done:?}");
         }
-        keys
+        Vec::from_iter((0..blocks).map(|at| key(chain, at)))
     }
 
     fn read(&self, job: Job) -> Read {
-        let Done::Read(_, _, _, read) = self.run(job) else { panic!("a read ends as one") };
-        read
+        let Done::ReadBatch(_, mut reads) = self.run(job) else { panic!("a read ends as one") };
+        reads.remove(0)
     }
 
+    /// Whether a block can be read from a file of its own.
     fn has(&self, key: &Key) -> bool {
-        self.read(Job::Read { key: *key, gate: AttemptId::default(), generation: Generation(0), block: 0 }) == Read::Hit
+        let config = self.config();
+        // A disk's index would have the record's size from the listing.
+        let file = find_file(&config.paths[0], key);
+        let record_bytes = file.map_or(config.format.bytes() as u64, |file| file.metadata().unwrap().len());
+        let read = RunRead::new(*key, Location { run: *key, index: 0, record_bytes }, AttemptId::default(), Generation(0));
+        let group = (config.medium == Medium::Shared).then(|| Group::new(*key, vec![key.name], config.group_blocks));
+        self.read(Job::ReadBatch(Arc::new(BatchRead::single(read, group)))) == Read::Hit
     }
 
     fn sweep(&self, bytes_max: u64, evictions: &[Evict]) -> Usage {
@@ -138,7 +152,7 @@ fn config(medium: Medium, path: &Path, format: Format) -> Config {
 }
 
 fn key(chain: u8, at: u32) -> Key {
-    let hash = |at: u32| BlockHash(u128::from(millrace_core::sampling::mix(u64::from(chain) << 32 | u64::from(at))).to_le_bytes());
+    let hash = |at: u32| BlockHash(u128::from(millrace_types::sampling::mix(u64::from(chain) << 32 | u64::from(at))).to_le_bytes());
     Key::new(Owner(chain.into()), at.checked_sub(1).map(hash), hash(at))
 }
 
@@ -150,8 +164,20 @@ fn write_run(chain: u8, blocks: Range<u32>, keep_us: u64) -> Job {
 
 /// Reads a record of the run with which a chain begins.
 fn read_run(chain: u8, at: u32, format: &Format) -> Job {
-    let location = Location::new(key(chain, 0), at, format.bytes() as u64);
-    Job::ReadRun(RunRead::new(key(chain, at), location, AttemptId::default(), Generation(0)))
+    let location = Location { run: key(chain, 0), index: at, record_bytes: format.bytes() as u64 };
+    let read = RunRead::new(key(chain, at), location, AttemptId::default(), Generation(0));
+    Job::ReadBatch(Arc::new(BatchRead::single(read, None)))
+}
+
+/// Stores a block that lacks its first page. No node writes such a record to a disk, but a disk may have one.
+fn write_partial_record(disk: &Path, format: &Format, key: &Key) {
+    let mut record = vec![0; format.bytes_with(1)];
+    format.fill(&key.name, &mut record, |page| (page > 0).then(|| vec![0; PAGE_BYTES]));
+    format.seal(key, &mut record);
+
+    let tenant = disk.join(format!("disk-v1/{}/{:016x}", BlockHash(format.directory()), key.owner.0));
+    fs::create_dir_all(&tenant).unwrap();
+    fs::write(tenant.join(format!("{}-{}.kv", key.name, key.parent.unwrap_or_default())), record).unwrap();
 }
 
 /// All files and directories below `path`.
@@ -171,8 +197,12 @@ fn records(path: &Path) -> Vec<PathBuf> {
     tree(path).into_iter().filter(|path| path.extension().is_some()).collect()
 }
 
+fn find_file(path: &Path, key: &Key) -> Option<PathBuf> {
+    records(path).into_iter().find(|path| path.to_string_lossy().contains(&format!("/{}-", key.name)))
+}
+
 fn file_of(path: &Path, key: &Key) -> PathBuf {
-    records(path).into_iter().find(|path| path.to_string_lossy().contains(&format!("/{}-", key.name))).unwrap()
+    find_file(path, key).unwrap()
 }
 
 fn is_retained(file: &Path) -> bool {
@@ -206,9 +236,7 @@ fn a_cut_or_torn_run_keeps_its_whole_records() {
     // The records begin within pages, and pass through a buffer that holds only a few.
     let format = format(1).packed();
     let bytes = format.bytes();
-    let mut config = config(Medium::Disk, scratch.path(), format);
-    config.write_bytes_min = 0;
-    config.copied_at_once_bytes_max = 0;
+    let config = Config { write_bytes_min: 0, copied_at_once_bytes_max: 0, ..config(Medium::Disk, scratch.path(), format) };
     let disk = Tier::opened(config);
     assert!(matches!(disk.run(write_run(1, 0..20, 10 * MINUTE_US)), Done::WrittenRun(Ok(20))));
     let path = records(scratch.path()).remove(0);
@@ -292,7 +320,10 @@ fn packed_records_continue_a_chain_of_released_ones_which_a_released_node_does_n
         let root = Tier::opened(config(medium, scratch.path(), format(1))).write(1, 1, 0)[0];
         let packed = Tier::opened(config(medium, scratch.path(), format(1).packed()));
         let child = key(1, 1);
-        packed.run(Job::Write { key: child, slot: PARTIAL, keep_us: 0 });
+        match medium {
+            Medium::Disk => write_partial_record(scratch.path(), &format(1).packed(), &child),
+            Medium::Shared => _ = packed.run(Job::WritePlain(PlainWrite { key: child, slot: PARTIAL, keep_us: 0, is_bare: false })),
+        }
         assert_eq!([&root, &child].map(|key| file_of(scratch.path(), key).metadata().unwrap().len()), [4096, 728]);
         assert_eq!(packed.open().bytes(), if medium == Medium::Disk { 4096 + 728 } else { 0 });
         for (key, pages) in [(child, vec![1]), (root, vec![0, 1])] {
@@ -402,9 +433,8 @@ fn the_group_can_write_under_any_umask() {
 
 #[test]
 fn a_size_below_one_block_names_its_flag() {
-    let mut options = TierOptions::default();
-    (options.kv_disk, options.kv_disk_size) = (Some("d".into()), Some(bytesize::ByteSize(100)));
-    let error = super::options::config(&options, 4096, millrace_core::tier::TierConfig::default()).unwrap_err().to_string();
+    let options = TierOptions { kv_disk: Some("d".into()), kv_disk_size: Some(bytesize::ByteSize(100)), ..TierOptions::default() };
+    let error = super::options::config(&options, 4096, millrace_scheduler::tier::TierConfig::default()).unwrap_err().to_string();
     assert_eq!(error, "--kv-disk-size is 100 bytes, but one KV block of this model takes 4096");
 }
 

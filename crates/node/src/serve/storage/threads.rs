@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
-use millrace_core::tier::{Job, Medium};
+use millrace_scheduler::tier::{Job, Medium};
 use millrace_storage::{Driver, Lane, Order, Pool, Task};
 use parking_lot::{Condvar, Mutex};
 

@@ -3,16 +3,15 @@
 
 use std::time::Duration;
 
-use millrace_core::message::{Frame, Hello, Role, WeightsAnswer, WeightsQuery};
-use millrace_core::version::Version;
-use millrace_net::address::HostPort;
+use millrace_types::address::HostPort;
+use millrace_types::message::{Frame, Hello, Role, WeightsAnswer, WeightsQuery};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::seeker::Heard;
-use crate::dial::Dialer;
-use crate::endpoint::Endpoint;
-use crate::link::LinkReceiver;
+use millrace_net::dial::Dialer;
+use millrace_net::endpoint::Endpoint;
+use millrace_net::link::LinkReceiver;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -25,8 +24,6 @@ pub(super) struct Coordinators {
 
 enum State {
     Down,
-    /// It does not know these frames.
-    Older,
     Up(Box<LinkReceiver>),
 }
 
@@ -70,7 +67,7 @@ impl Coordinators {
     async fn connect(&mut self) {
         let mut dialing = JoinSet::new();
         for (index, (address, state)) in self.all.iter().enumerate() {
-            if state.name().is_none() && !matches!(state, State::Older) {
+            if state.name().is_none() {
                 let (dialer, endpoint, hello) =
                     (Dialer::new(address.clone(), Role::Coordinator, None), self.endpoint.clone(), self.hello.clone());
                 dialing.spawn(async move { (index, dial(&dialer, &endpoint, &hello).await) });
@@ -92,7 +89,7 @@ impl State {
 
     /// `None` without a reply.
     async fn ask(&mut self, query: &WeightsQuery, claims: bool) -> Option<Option<WeightsAnswer>> {
-        let Self::Up(receiver) = self else { return matches!(self, Self::Older).then_some(None) };
+        let Self::Up(receiver) = self else { return None };
         let mut query = query.clone();
         query.claims = claims;
         let _ = receiver.link().send_frame(&Frame::WeightsQuery(query));
@@ -106,15 +103,11 @@ impl State {
 
 async fn dial(dialer: &Dialer, endpoint: &Endpoint, hello: &Hello) -> State {
     let dialed = dialer.dial(endpoint, hello).await;
-    let Ok((link, mut receiver)) = dialed.inspect_err(|error| tracing::debug!(%error, "no coordinator to ask for weights")) else {
+    let Ok((_, mut receiver)) = dialed.inspect_err(|error| tracing::debug!(%error, "no coordinator to ask for weights")) else {
         return State::Down;
     };
-    if link.version() < Version::V4 {
-        return State::Older;
-    }
     match timeout(ANSWER_TIMEOUT, receiver.receive()).await {
         Ok(Some(Frame::WeightsReady)) => State::Up(Box::new(receiver)),
-        Ok(Some(_)) => State::Older,
-        Ok(None) | Err(_) => State::Down,
+        Ok(_) | Err(_) => State::Down,
     }
 }

@@ -10,8 +10,8 @@ use anyhow::Result;
 use millrace_checkpoint::HfOverrides;
 use millrace_checkpoint::hub::Hub;
 use millrace_checkpoint::hub::peers::{Assembly, MANIFEST_BYTES_MAX, Manifest, PIECE_BYTES, PeerError};
-use millrace_core::ids::Epoch;
-use millrace_core::message::{Frame, Hello, WEIGHTS_MANIFEST, WeightsSource};
+use millrace_types::ids::Epoch;
+use millrace_types::message::{Frame, Hello, WEIGHTS_MANIFEST, WeightsSource};
 use parking_lot::Mutex;
 use quinn::RecvStream;
 use tokio::sync::watch;
@@ -20,10 +20,10 @@ use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use super::Offered;
-use crate::dial::Dialer;
-use crate::endpoint::Endpoint;
-use crate::link::{Link, LinkReceiver};
 use crate::serve::health::{Phase, Status};
+use millrace_net::dial::Dialer;
+use millrace_net::endpoint::Endpoint;
+use millrace_net::link::{Link, LinkReceiver};
 
 /// Sources that send at once.
 const SOURCES_MAX: usize = 4;

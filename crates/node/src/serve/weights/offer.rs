@@ -12,13 +12,13 @@ use bytes::Bytes;
 use millrace_checkpoint::hub::ModelId;
 use millrace_checkpoint::hub::peers::Holder;
 use millrace_checkpoint::{Checkpoint, HfOverrides, WeightFiles};
-use millrace_core::message::{Frame, WEIGHTS_MANIFEST};
+use millrace_types::message::{Frame, WEIGHTS_MANIFEST};
 use tokio::sync::{Mutex, OnceCell, Semaphore, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::timeout;
 
-use crate::link::{Link, LinkReceiver};
 use crate::serve::priority;
+use millrace_net::link::{Link, LinkReceiver};
 
 /// Peers that are served at once; more wait.
 const PEERS_MAX: usize = 16;
@@ -56,7 +56,7 @@ impl Offer {
         Self { path, overrides, kv, holder, manifest, peers: Semaphore::new(PEERS_MAX), yielding }
     }
 
-    /// For [`NodeDetails::offers_model`](millrace_core::message::NodeDetails::offers_model).
+    /// For [`NodeDetails::offers_model`](millrace_types::message::NodeDetails::offers_model).
     pub(in crate::serve) fn origin(&self) -> String {
         ModelId::of_cached(&self.path).map(|id| format!("{}@{}", id.name(), id.revision)).unwrap_or_default()
     }

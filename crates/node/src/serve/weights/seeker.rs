@@ -14,7 +14,7 @@ const DOWNLOADERS_MAX: usize = 3;
 pub(super) enum Heard {
     /// Too few have answered.
     Silence,
-    /// Those that answered do not serve the model, or are of a release without this protocol.
+    /// Those that answered do not serve the model.
     Unserved,
     /// This other node has the claim.
     Downloader(String),
@@ -57,7 +57,7 @@ impl Seeker {
         self.unclaimed_since = (*heard == Heard::Unclaimed).then(|| self.unclaimed_since.unwrap_or(now));
         match heard {
             Heard::Granted => Step::GiveUp("this node downloads the model for the cluster"),
-            Heard::Unserved => Step::GiveUp("the coordinators do not serve this --model-name, or are of an earlier release"),
+            Heard::Unserved => Step::GiveUp("the coordinators do not serve this --model-name"),
             Heard::Silence => self.wait(now, "too few coordinators answered within --peer-weights-timeout"),
             _ if self.may_download && !self.may_wait => Step::GiveUp("no node offers the model"),
             Heard::Downloader(name) => self.await_download(now, name),

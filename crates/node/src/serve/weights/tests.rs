@@ -4,17 +4,17 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
 use millrace_checkpoint::Checkpoint;
 use millrace_checkpoint::hub::peers::{Holder, PIECE_BYTES};
-use millrace_core::ids::{Epoch, NodeId};
-use millrace_core::layout::KvDtype;
-use millrace_core::message::{Frame, Role, WEIGHTS_MANIFEST};
+use millrace_types::ids::{Epoch, NodeId};
+use millrace_types::layout::KvDtype;
+use millrace_types::message::{Frame, Role, WEIGHTS_MANIFEST};
 use tokio::sync::Barrier;
 
 use super::fetch::WINDOW_PIECES;
 use super::offer::send_piece;
 use super::*;
-use crate::link::Link;
-use crate::pki::Authority;
 use crate::serve::testing::endpoint;
+use millrace_net::link::Link;
+use millrace_net::pki::Authority;
 
 /// Pieces of weights: more than two sources are asked for at once.
 const PIECES: usize = 2 * WINDOW_PIECES + 2;
@@ -138,8 +138,7 @@ async fn another_source_takes_over_from_one_that_dies() {
 #[tokio::test]
 async fn only_a_source_of_the_wanted_commit_and_quantization_is_used() {
     let (fetcher, [old, new]) = (Cluster::new().fetcher(), ["a", "b"].map(|digit| digit.repeat(40)));
-    let mut answer = WeightsAnswer::default();
-    answer.digests = Some(([1; 32], [2; 32]));
+    let mut answer = WeightsAnswer { digests: Some(([1; 32], [2; 32])), ..WeightsAnswer::default() };
     for (name, origin) in [("local", String::new()), ("old", format!("o/m@{old}")), ("gguf", format!("o/m:m-Q8_0@{old}"))] {
         answer.sources.push(WeightsSource::new(name.into(), Epoch(1), Role::Decode, String::new()));
         answer.sources.last_mut().unwrap().origin = origin;
@@ -156,8 +155,8 @@ async fn only_a_source_of_the_wanted_commit_and_quantization_is_used() {
 
 #[tokio::test]
 async fn another_zone_is_used_only_without_a_source_in_this_one() {
-    let (fetcher, mut answer) = (Cluster::new().fetcher(), WeightsAnswer::default());
-    answer.digests = Some(([1; 32], [2; 32]));
+    let fetcher = Cluster::new().fetcher();
+    let mut answer = WeightsAnswer { digests: Some(([1; 32], [2; 32])), ..WeightsAnswer::default() };
     for (name, is_far, used) in [("far", true, "far"), ("near", false, "near")] {
         answer.sources.push(WeightsSource::new(name.into(), Epoch(1), Role::Decode, String::new()));
         answer.sources.last_mut().unwrap().is_far = is_far;

@@ -9,11 +9,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::Parser;
-use millrace_api::probes::HealthServer;
 use millrace_api::server::{Server, ServerArgs};
 use millrace_net::shutdown::Shutdown;
-use millrace_net::telemetry::{self, LogFormat, otlp};
+use millrace_probes::HealthServer;
 use millrace_proxy::standalone::Proxy;
+use millrace_telemetry as telemetry;
+use millrace_telemetry::{LogFormat, otlp};
 use serde_json::json;
 use tokio::net::TcpListener;
 
@@ -45,7 +46,7 @@ struct Args {
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    let args: Args = millrace_net::flags::parse();
+    let args: Args = millrace_options::flags::parse();
     let log = args.log;
     millrace_api::seeds::start(args.seed, 0);
     let result = run(args).await;

@@ -2,11 +2,9 @@
 
 use data_encoding::BASE64;
 use millrace_e2e::eventually;
-use millrace_e2e::launch::Launch;
 
 use super::chats::{Turn, text};
 use super::*;
-use crate::e2e::upgrade::released_version;
 
 const SENT: (&str, &str) = ("millrace_cache_pause_prefills_total", "sent");
 
@@ -245,37 +243,4 @@ async fn a_history_is_computed_with_its_images() {
         let to_other_picture = |body: &mut Value| body["messages"][3]["content"] = content("mirrored.png");
         only_the_same_chat_hits(&cluster, &client, body, to_other_picture).await;
     }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the binaries of a release: make test-upgrade PREVIOUS=directory"]
-async fn a_node_of_the_previous_release_gets_one_only_if_it_supports_them() {
-    let setup = Setup { model: "tiny-qwen3", ..Setup::new(0) };
-    let directory = setup.directory();
-    let plan = parts::Plan { model: directory.path().into(), checksum_us: None, kv_blocks: 384, step_tokens: 256 };
-    let mut parts = Parts::start_with(&plan, current).await.unwrap();
-    parts.launcher = released;
-    for name in ["prefill-1", "prefill-2", "decode-1", "decode-2"] {
-        let part = parts.find(name).unwrap();
-        let status = parts.end(part, "TERM", WAIT_MAX).await.unwrap();
-        assert!(status.success(), "{name}: {status}");
-        parts.spawn(part).unwrap();
-    }
-    parts.whole(WAIT_MAX).await.unwrap();
-    let status = Launch::new("millctl").words("cluster status -o json").flag("--dir", parts.dir()).run().await.json();
-    let http = status["members"][0]["http"].as_str().unwrap().parse().unwrap();
-    let client = Client { http, setup, fillers: 0, _directory: directory };
-    let body = tool_loop(Api::Chat, "released", false, &client.letters().await);
-    if released_version().await >= [0, 5] {
-        client.answer_and_pause(Api::Chat, &body).await;
-        assert_eq!(client.metric((SENT.0, "no_node")).await, 0.0);
-        return;
-    }
-    client.post(Api::Chat.path(), &body).await;
-    eventually("the gateway finds no node for it", WAIT_MAX, async || {
-        let found = client.metric((SENT.0, "no_node")).await;
-        if found == 1.0 { Ok(()) } else { Err(found.to_string()) }
-    })
-    .await;
-    assert_eq!(client.metric(SENT).await, 0.0);
 }

@@ -1,6 +1,6 @@
 //! Shared text behind a changing start is found, and nothing else is called a change. Each request goes to the next of three gateways.
 
-use millrace_core::sampling::mix;
+use millrace_types::sampling::mix;
 
 use super::*;
 

@@ -1,8 +1,8 @@
 //! A model gives the reference's ids however it is split, and its KV does not depend on the split.
 
 use millrace_checkpoint::Checkpoint;
-use millrace_core::layout::KvDtype;
 use millrace_e2e::turns;
+use millrace_types::layout::KvDtype;
 
 use super::*;
 use crate::e2e::families;

@@ -7,11 +7,11 @@ mod peers;
 use std::io::Write;
 use std::net::TcpStream;
 
-use millrace_core::ids::ReplicaId;
-use millrace_core::message::{CacheDigest, Hello, Message, ModelIdentity, ReplicaAddress, Role};
 use millrace_e2e::launch::Launch;
 use millrace_e2e::testbed::CLUSTER;
 use millrace_e2e::{WAIT_MAX, eventually, tiny_model};
+use millrace_types::ids::ReplicaId;
+use millrace_types::message::{CacheDigest, Frame, Hello, ModelIdentity, ReplicaAddress, Role};
 use peers::{Cluster, Peer, beat, delta, hello, join, model, operator};
 use serde_json::{Value, json};
 
@@ -35,8 +35,8 @@ async fn a_former_incarnation_at_the_same_address_is_not_listened_to() {
     let (endpoint, address) = (cluster.endpoint(Role::Decode, "decode-0"), cluster.addresses[0]);
     let mut uplink = Peer::dial(&endpoint, address, 1, Some(model())).await;
     let (node, former) = uplink.join(&join("decode-0", Role::Decode, 1, model())).await.unwrap();
-    uplink.link.send(&delta(node, former, 0, 1)).unwrap();
-    assert_eq!(uplink.recv().await, Message::DeltaApplied { epoch: former, seq: 1 });
+    uplink.link.send_frame(&delta(node, former, 0, 1)).unwrap();
+    assert_eq!(uplink.recv().await, Frame::DeltaApplied { epoch: former, seq: 1 });
     uplink.link.close("the process dies");
 
     let mut uplink = Peer::dial(&endpoint, address, 2, Some(model())).await;
@@ -44,14 +44,14 @@ async fn a_former_incarnation_at_the_same_address_is_not_listened_to() {
     let (same, epoch) =
         eventually("its name is free", WAIT_MAX, async || uplink.join(&next).await.map_err(|(reason, _)| reason)).await;
     assert!(same == node && epoch > former, "one name, one number, and a new epoch");
-    uplink.link.send(&delta(node, epoch, 0, 1)).unwrap();
-    assert_eq!(uplink.recv().await, Message::DeltaApplied { epoch, seq: 1 });
+    uplink.link.send_frame(&delta(node, epoch, 0, 1)).unwrap();
+    assert_eq!(uplink.recv().await, Frame::DeltaApplied { epoch, seq: 1 });
 
     // The former one goes on speaking, also when the new one has fallen silent.
     let mut old = Peer::greet(&endpoint, address, &Hello { node, epoch: former, ..hello(&endpoint, 1, Some(model())) }).await;
-    old.link.send(&delta(node, former, 1, 2)).unwrap();
+    old.link.send_frame(&delta(node, former, 1, 2)).unwrap();
     let refused = old.recv().await;
-    assert!(matches!(&refused, Message::JoinRefused { reason, retry: true } if reason.contains("not current")), "{refused:?}");
+    assert!(matches!(&refused, Frame::JoinRefused { reason, retry: true } if reason.contains("not current")), "{refused:?}");
     let mut operator = operator(&cluster, 0).await;
     let beating = beat(vec![uplink.link.clone()], node, epoch);
     operator.until(json!({"q": "status"}), |s| s["nodes"][0]["usable"] == true).await;
@@ -193,7 +193,7 @@ async fn members_come_vote_go_and_are_replaced() {
     let mut uplink = Peer::dial(&endpoint, cluster.addresses[leader], 7, Some(model())).await;
     let (node, epoch) = uplink.join(&join("decode-0", Role::Decode, 7, model())).await.unwrap();
     let beating = beat(vec![uplink.link.clone()], node, epoch);
-    uplink.link.send(&delta(node, epoch, 0, 1)).unwrap();
+    uplink.link.send_frame(&delta(node, epoch, 0, 1)).unwrap();
 
     // A learner is added through a follower, cannot vote before it is there, and then is a warm gateway.
     let learner = cluster.plan_replica();
@@ -211,7 +211,7 @@ async fn members_come_vote_go_and_are_replaced() {
     refused(admin.ask(json!({"q": "members", "op": "add", "name": "other-9", "address": address})).await, "usage: ");
     cluster.launch(learner).await;
     let is_there = |one: &ReplicaAddress| one.replica == ReplicaId(4) && one.address == address;
-    uplink.find(|message| matches!(message, Message::Replicas(told) if told.iter().any(is_there)).then_some(())).await;
+    uplink.find(|message| matches!(message, Frame::Replicas(told) if told.iter().any(is_there)).then_some(())).await;
     let mut gateway = Peer::dial(&endpoint, cluster.addresses[learner], 7, Some(model())).await;
     let beating_there = beat(vec![gateway.link.clone()], node, epoch);
     let mut newcomer = operator(&cluster, learner).await;
@@ -219,7 +219,8 @@ async fn members_come_vote_go_and_are_replaced() {
     let warm = |s: &Value| s["members"][learner]["role"] == "learner" && s["nodes"][0]["usable"] == true && s["quorum"] == true;
     newcomer.until(json!({"q": "status"}), warm).await;
     let request = ask_gateway(&address);
-    let ticket = gateway.find(|message| if let Message::Assign(ticket) = message { Some(ticket) } else { None }).await;
+    let ticket =
+        gateway.find(|message| if let Frame::Assignment(assignment) = message { Some(assignment.ticket) } else { None }).await;
     assert_eq!(ticket.gateway, ReplicaId(4), "the learner routes");
     drop(request);
 
@@ -241,8 +242,8 @@ async fn members_come_vote_go_and_are_replaced() {
     newcomer.members("remove", json!({"member": name(fifth)}), json!({})).await;
     let mut gone = cluster.replicas[fifth].take().unwrap();
     assert_eq!(gone.exit().await.code, Some(1), "it stops by itself");
-    gateway.link.send(&delta(node, epoch, 1, 2)).unwrap();
-    gateway.find(|message| (message == Message::DeltaApplied { epoch, seq: 2 }).then_some(())).await;
+    gateway.link.send_frame(&delta(node, epoch, 1, 2)).unwrap();
+    gateway.find(|message| (message == Frame::DeltaApplied { epoch, seq: 2 }).then_some(())).await;
     let whole = |s: &Value| s["quorum"] == true && s["members"].as_array().unwrap().len() == 2 && led(s);
     newcomer.until(json!({"q": "status"}), whole).await;
     beating.abort();
@@ -287,18 +288,18 @@ mod quick {
         assert!(!retry && reason.contains("weights"), "{reason}");
 
         // What it caches reaches every replica, whichever it tells.
-        links[follower].link.send(&delta(node, epoch, 0, 1)).unwrap();
-        assert_eq!(links[follower].recv().await, Message::DeltaApplied { epoch, seq: 1 });
-        links[third].link.send(&delta(node, epoch, 5, 2)).unwrap();
-        assert_eq!(links[third].recv().await, Message::WantSnapshot { epoch });
+        links[follower].link.send_frame(&delta(node, epoch, 0, 1)).unwrap();
+        assert_eq!(links[follower].recv().await, Frame::DeltaApplied { epoch, seq: 1 });
+        links[third].link.send_frame(&delta(node, epoch, 5, 2)).unwrap();
+        assert_eq!(links[third].recv().await, Frame::WantSnapshot { epoch });
         for operator in &mut operators {
             operator.until(json!({"q": "cache_stat"}), |stat| stat["blocks"] == 1 && stat["nodes"][0]["seq"] == 1).await;
         }
 
         // A cache that differs after the same deltas is found, on every replica; and the replicas find each other equal.
         let said = CacheDigest { node, epoch, seq: 1, blocks: 2, digest: 5 };
-        links[follower].link.send(&Message::CacheDigest(said)).unwrap();
-        assert_eq!(links[follower].recv().await, Message::WantSnapshot { epoch });
+        links[follower].link.send_frame(&Frame::CacheDigest(said)).unwrap();
+        assert_eq!(links[follower].recv().await, Frame::WantSnapshot { epoch });
         let agree = |s: &Value| s["replicas"]["agreed"].as_u64() > Some(0) && s["replicas"]["differing"] == json!([]);
         for operator in &mut operators {
             operator.until(json!({"q": "cache_stat"}), |stat| stat["drift"]["found"] == 1 && agree(stat)).await;
@@ -310,8 +311,8 @@ mod quick {
             |s: &Value| s["quorum"] == true && s["members"][leader]["reachable"] == false && s["nodes"][0]["usable"] == true;
         let status = operators[follower].until(json!({"q": "status"}), went_on).await;
         assert_eq!((&status["nodes"][0]["state"], &status["nodes"][0]["blocks"]["in_use"]), (&json!("up"), &json!(3)));
-        links[follower].link.send(&delta(node, epoch, 1, 2)).unwrap();
-        assert_eq!(links[follower].recv().await, Message::DeltaApplied { epoch, seq: 2 });
+        links[follower].link.send_frame(&delta(node, epoch, 1, 2)).unwrap();
+        assert_eq!(links[follower].recv().await, Frame::DeltaApplied { epoch, seq: 2 });
 
         // It comes back with its log.
         cluster.launch(leader).await;

@@ -4,16 +4,16 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use millrace_checkpoint::Checkpoint;
-use millrace_core::ids::{BlockHash, Epoch, NodeId};
-use millrace_core::layout::KvDtype;
-use millrace_core::message::{BlockOp, Delta, Hello, Join, Load, Message, ModelIdentity, Role};
 use millrace_e2e::launch::{Launch, Process};
 use millrace_e2e::process::{address, home};
 use millrace_e2e::testbed::{CLUSTER, Testbed, peers};
 use millrace_e2e::{WAIT_MAX, eventually, tiny_model};
-use millrace_node::endpoint::{Endpoint, EndpointConfig, Target};
-use millrace_node::link::{Link, LinkReceiver};
-use millrace_node::pki::Identity;
+use millrace_net::endpoint::{Endpoint, EndpointConfig, Target};
+use millrace_net::link::{Link, LinkReceiver};
+use millrace_net::pki::Identity;
+use millrace_types::ids::{BlockHash, Epoch, NodeId};
+use millrace_types::layout::KvDtype;
+use millrace_types::message::{BlockOp, Delta, Frame, Hello, Join, Load, ModelIdentity, Role};
 use serde_json::{Value, json};
 
 /// Replicas that a cluster begins with.
@@ -102,8 +102,12 @@ impl Peer {
     }
 
     /// The next message that answers something: what replicas tell nodes unasked is passed over.
-    pub async fn recv(&mut self) -> Message {
-        self.find(|message| (!matches!(message, Message::Ping | Message::Replicas(_))).then_some(message)).await
+    pub async fn recv(&mut self) -> Frame {
+        let is_unasked = |frame: &Frame| {
+            matches!(frame, Frame::Ping | Frame::Replicas(_) | Frame::Standby(_) | Frame::QueueReport(_))
+                || matches!(frame, Frame::StoragePolicy(_) | Frame::Tenants(_) | Frame::Successor(..))
+        };
+        self.find(|frame| (!is_unasked(&frame)).then_some(frame)).await
     }
 
     pub async fn query(&mut self, query: Value) -> Value {
@@ -120,9 +124,11 @@ impl Peer {
     }
 
     async fn try_query(&mut self, query: &Value) -> Result<Value, String> {
-        self.link.send(&Message::Query { id: 1, json: query.to_string() }).unwrap();
+        self.link.send_frame(&Frame::Query { id: 1, json: query.to_string() }).unwrap();
         match self.recv().await {
-            Message::Answer { id: 1, result } => result.map(|text| serde_json::from_str(&text).unwrap()),
+            Frame::Answer { id: 1, result } => result
+                .map(|text| serde_json::from_str(&text).unwrap())
+                .map_err(|text| millrace_admin::Error::decode(&text).to_string()),
             other => panic!("{other:?}"),
         }
     }
@@ -154,9 +160,9 @@ impl Peer {
     }
 
     /// The next message that is wanted; others are passed over.
-    pub async fn find<T>(&mut self, wanted: impl Fn(Message) -> Option<T>) -> T {
+    pub async fn find<T>(&mut self, wanted: impl Fn(Frame) -> Option<T>) -> T {
         let listen = async {
-            while let Some(message) = self.receiver.recv().await {
+            while let Some(message) = self.receiver.receive().await {
                 if let Some(found) = wanted(message) {
                     return found;
                 }
@@ -178,11 +184,11 @@ impl Peer {
     /// Asks to join until there is a leader to decide; whoever is refused hears why, and whether to try again.
     pub async fn join(&mut self, join: &Join) -> Result<(NodeId, Epoch), (String, bool)> {
         eventually("there is a leader to decide", WAIT_MAX, async || {
-            self.link.send(&Message::Join(join.clone())).unwrap();
+            self.link.send_frame(&Frame::Join(join.clone())).unwrap();
             match self.recv().await {
-                Message::Joined { node, epoch } => Ok(Ok((node, epoch))),
-                Message::JoinRefused { reason, retry } => Ok(Err((reason, retry))),
-                Message::NotNow(reason) => Err(reason),
+                Frame::Joined { node, epoch } => Ok(Ok((node, epoch))),
+                Frame::JoinRefused { reason, retry } => Ok(Err((reason, retry))),
+                Frame::NotNow(reason) => Err(reason),
                 other => panic!("{other:?}"),
             }
         })
@@ -204,7 +210,7 @@ pub fn beat(links: Vec<Link>, node: NodeId, epoch: Epoch) -> tokio::task::JoinHa
         let load = Load { free_blocks: 60, evictable_blocks: 1, total_blocks: 64, ..Load::default() };
         loop {
             for link in &links {
-                let _ = link.send(&Message::Heartbeat { node, epoch, load });
+                let _ = link.send_frame(&Frame::Heartbeat { node, epoch, load });
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -216,7 +222,7 @@ pub async fn operator(cluster: &Cluster, i: usize) -> Peer {
     Peer::dial(&endpoint, cluster.addresses[i], 99, None).await
 }
 
-pub fn delta(node: NodeId, epoch: Epoch, base_seq: u64, block: u8) -> Message {
+pub fn delta(node: NodeId, epoch: Epoch, base_seq: u64, block: u8) -> Frame {
     let ops = vec![BlockOp::Stored(BlockHash([block; 16]))];
-    Message::Delta(Delta { node, epoch, base_seq, seq: base_seq + 1, ops })
+    Frame::Delta(Delta { node, epoch, base_seq, seq: base_seq + 1, ops })
 }

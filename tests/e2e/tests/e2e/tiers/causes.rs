@@ -1,7 +1,7 @@
 //! The cluster's own causes of a miss are stated truly. The request that misses goes through another gateway than the one before.
 
-use coordinator::ctl::ask::Asker;
-use coordinator::ctl::cluster_file::ClusterFile;
+use millctl::ask::Asker;
+use millctl::cluster_file::ClusterFile;
 use millrace_e2e::turns;
 
 use super::damage::second_run;
@@ -19,7 +19,9 @@ pub async fn until_all_gateways_know(dir: &Path, prompts: usize) {
     for index in 0..ClusterFile::load(dir).unwrap().coordinators.len() {
         let mut asker = asker_of(dir, index);
         eventually("a gateway has heard of every prompt", WAIT_MAX, async || {
-            let page = asker.ask(&json!({"q": "prompt_history", "cursor": u64::MAX})).await.map_err(|error| error.to_string())?;
+            let request = json!({"q": "prompt_history", "cursor": u64::MAX}).to_string();
+            let page = asker.ask_encoded(&request).await.map_err(|error| error.to_string())?;
+            let page: serde_json::Value = serde_json::from_str(&page).unwrap();
             if page["cursor"].as_u64() >= Some(prompts as u64) { Ok(()) } else { Err(page.to_string()) }
         })
         .await;
@@ -143,7 +145,7 @@ async fn a_restarted_gateway_explains_and_predicts_as_the_others_do() {
     for gateway in 0..GATEWAYS {
         let mut asker = asker_of(&scene.rig.path(""), gateway);
         eventually("the gateway has the node's size", WAIT_MAX, async || {
-            let report = asker.ask(&json!({"q": "cache_report"})).await.unwrap();
+            let report: serde_json::Value = asker.ask(&millrace_admin::Request::CacheReport(Default::default())).await.unwrap();
             if report["models"][0]["curve"] == curve { Ok(()) } else { Err(format!("{report} for {curve}")) }
         })
         .await;
@@ -175,7 +177,7 @@ async fn report_after_turns(flags: &str) -> Value {
     let mut rig = Rig::mock().await;
     rig.add(FIRST, &format!("--checksum-engine 100 --kv-blocks 70 --kv-write-delay 0 --kv-disk kv {flags}")).await;
     for turn in 0..60 {
-        rig.ask(&history((millrace_core::sampling::mix(turn) % 8) as usize, 1024)).await;
+        rig.ask(&history((millrace_types::sampling::mix(turn) % 8) as usize, 1024)).await;
     }
     rig.ctl("cache report").await["models"][0].take()
 }

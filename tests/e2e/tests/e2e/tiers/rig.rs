@@ -7,15 +7,14 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
-use millrace_core::message::Role;
 use millrace_e2e::http::{self, Header};
 use millrace_e2e::launch::{Launch, Process};
-use millrace_e2e::process::{address, binary, home};
+use millrace_e2e::process::{address, home};
 use millrace_e2e::stream::{Answer, End, Events};
 use millrace_e2e::testbed::{Testbed, peers, program};
 use millrace_e2e::{WAIT_MAX, eventually, prompt, repository};
+use millrace_types::message::Role;
 use serde_json::{Value, json};
-use tokio::process::Command;
 
 use super::cached;
 use crate::fixtures::data;
@@ -24,8 +23,6 @@ const ANSWER_TOKENS: usize = 4;
 const MOCK: Setup = Setup { model: "tiny-llama-mqa", dtype: "bf16", route: "auto", block_size: "16" };
 
 pub struct Rig {
-    /// Makes the command for a program name whenever a process is started.
-    pub launcher: fn(&str) -> Command,
     /// Variables for the nodes that are started from now on.
     pub env: Vec<(&'static str, String)>,
     setup: Setup,
@@ -57,22 +54,18 @@ struct Node {
 impl Rig {
     /// For nodes with the mock engine. A record on their disks takes 4 KiB.
     pub async fn mock() -> Self {
-        Self::mock_with(current).await
-    }
-
-    pub async fn mock_with(launcher: fn(&str) -> Command) -> Self {
-        Self::launch(MOCK, launcher, 1).await
+        Self::launch(MOCK, 1).await
     }
 
     pub async fn mock_with_gateways(count: usize) -> Self {
-        Self::launch(MOCK, current, count).await
+        Self::launch(MOCK, count).await
     }
 
     pub async fn new(setup: Setup) -> Self {
-        Self::launch(setup, current, 1).await
+        Self::launch(setup, 1).await
     }
 
-    async fn launch(setup: Setup, launcher: fn(&str) -> Command, gateways: usize) -> Self {
+    async fn launch(setup: Setup, gateways: usize) -> Self {
         let bed = Testbed::new().await;
         let home = home();
         let addresses = Vec::from_iter((0..gateways).map(|_| address(home)));
@@ -80,7 +73,7 @@ impl Rig {
         let coordinators = addresses.into_iter().map(|address| (address, None)).collect();
         let nodes = BTreeMap::new();
         let first_answers = Mutex::default();
-        let mut rig = Self { launcher, env: Vec::new(), setup, nodes, coordinators, gateway: 0, first_answers, home, bed };
+        let mut rig = Self { env: Vec::new(), setup, nodes, coordinators, gateway: 0, first_answers, home, bed };
         for index in 0..gateways {
             rig.spawn_coordinator(index);
         }
@@ -237,7 +230,7 @@ impl Rig {
     }
 
     fn with_model(&self, role: Role) -> Launch {
-        let launch = Launch::from((self.launcher)(&program(role))).env([("MILLRACE_LOG", "info")]);
+        let launch = Launch::new(&program(role)).env([("MILLRACE_LOG", "info")]);
         let launch = launch.flag("--model", data(self.setup.model)).flag("--dtype", self.setup.dtype);
         let launch = launch.flag("--block-size", self.setup.block_size);
         launch.words(r#"--model-name m --hf-overrides {"max_position_embeddings":131072}"#)
@@ -256,10 +249,6 @@ pub fn build_shim(name: &str, dir: &Path) -> PathBuf {
     let built = std::process::Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&shim, &source]).arg("-ldl").status();
     assert!(built.unwrap().success());
     shim
-}
-
-fn current(program: &str) -> Command {
-    Command::new(binary(program))
 }
 
 fn body(tokens: &[u32], max_tokens: usize) -> Value {

@@ -6,8 +6,8 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use millrace_control::place::Placement;
-use millrace_core::ids::{AttemptId, BlockHash, NodeId, Time};
-use millrace_core::message::{ScoredToken, ShortLoad};
+use millrace_types::ids::{AttemptId, BlockHash, NodeId, Time};
+use millrace_types::message::{ScoredToken, ShortLoad};
 
 use super::Histories;
 use super::causes::{Cause, describe};

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use millrace_core::ids::Time;
-use millrace_core::message::{LoadEnd, LoadSource, ShortLoad};
+use millrace_types::ids::Time;
+use millrace_types::message::{LoadEnd, LoadSource, ShortLoad};
 
 use super::Histories;
 use super::attempts::{Attempt, Computed, Tier};

@@ -7,15 +7,15 @@
 use std::rc::Rc;
 use std::time::Instant;
 
+use millrace_cluster::cluster::{Command, Entry, NodeState};
 use millrace_control::drive::{Cause as Abandonment, Observer, Request, RequestInput};
 use millrace_control::history::{Cause, Explanation};
 use millrace_control::place::Placement;
 use millrace_control::request::RequestState;
 use millrace_control::types::{FailureKind, NodeEvent, Output, RequestSpec, SubmitError};
-use millrace_core::cluster::{Command, Entry, NodeState};
-use millrace_core::identity::{Chain, block_names};
-use millrace_core::ids::{AttemptId, BlockHash, NodeId, Time, TokenId};
-use millrace_core::message::{Breakpoint, Hits, LogitsOptions};
+use millrace_types::identity::{Chain, block_names};
+use millrace_types::ids::{AttemptId, BlockHash, NodeId, Time, TokenId};
+use millrace_types::message::{Breakpoint, Hits, LogitsOptions};
 
 use super::attempts::Attempt;
 use super::explanations::Prompt;
@@ -290,7 +290,7 @@ impl Histories {
                 self.call(client).answer.hits = stats.hits;
                 self.finish(client);
             }
-            Output::Failed { kind, detail } => {
+            Output::Failed { kind, detail, .. } => {
                 self.trace(format_args!("request {client}: {kind:?}, {detail}"));
                 let (lost_nodes, deaths) = self.count_lost_nodes(self.calls[&client].began);
                 match kind {
@@ -301,7 +301,6 @@ impl Histories {
                     _ => panic!("I3: request {client} fails: {kind:?}, {detail}"),
                 }
             }
-            other => panic!("{other:?} is not simulated"),
         }
     }
 

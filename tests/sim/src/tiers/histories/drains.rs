@@ -1,6 +1,6 @@
 //! Scripted worlds in which sessions pause while their nodes go away. I22: a session's only copy is kept while there is room for it.
 
-use millrace_core::ids::TokenId;
+use millrace_types::ids::TokenId;
 
 use super::{Answer, Ask, Cut, DECODE_1, DECODE_2, Model, PREFILL, Script, Setup, Side, Trouble};
 use crate::event::Host;

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use millrace_control::history::{self, Cause, Found, Reason, Span, Summary, Survey};
 use millrace_control::place::Placement;
 use millrace_control::request::RequestState;
-use millrace_core::ids::{Epoch, NodeId, Time};
-use millrace_core::message::{Evict, LoadEnd, LossReport, ScoredToken};
+use millrace_types::ids::{Epoch, NodeId, Time};
+use millrace_types::message::{Evict, LoadEnd, LossReport, ScoredToken};
 
 use super::Histories;
 use super::attempts::{Attempt, PUBLISH_US};
@@ -50,9 +50,7 @@ impl Histories {
         let mut summary = Summary::of(request.spec(), "model", self.block_tokens() as u16, &survey).expect("the tenant has a key");
         let keeper = placement.assignment.ticket.decode.as_ref().unwrap_or(&placement.prefill);
         summary.place(request.id().0, keeper.node, keeper.epoch);
-        let mut found = Found::default();
-        found.node = Some(placement.prefill.node);
-        found.has_states = self.is_hybrid();
+        let mut found = Found { node: Some(placement.prefill.node), has_states: self.is_hybrid(), ..Default::default() };
         let now_ms = self.now_ms();
         found.start = self.histories[self.calls[&client].gateway].start(now_ms, &summary);
         summary.find_anchors(request.spec(), found.start);

@@ -2,7 +2,7 @@
 //!
 //! I25: while the decode pools are full, a request waits at its gateway and is not prefilled again and again.
 
-use millrace_core::route::policy::Policy;
+use millrace_control::route::policy::Policy;
 
 use super::{Answer, Ask, Script, Setup};
 use crate::random::Random;

@@ -1,9 +1,9 @@
 //! What can go wrong in these worlds, how it begins and ends, and how long the cluster may take to recover.
 
-use millrace_core::cluster::NodeState;
-use millrace_core::ids::{BlockHash, Time};
-use millrace_core::message::Evict;
-use millrace_core::node::NodeInput;
+use millrace_cluster::cluster::NodeState;
+use millrace_scheduler::node::NodeInput;
+use millrace_types::ids::{BlockHash, Time};
+use millrace_types::message::Evict;
 
 use super::ledger::Place;
 use super::{Action, Histories};

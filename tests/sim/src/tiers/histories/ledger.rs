@@ -5,9 +5,9 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use millrace_core::ids::{BlockHash, Time};
-use millrace_core::pool::PoolStats;
-use millrace_core::tier::Key;
+use millrace_scheduler::pool::PoolStats;
+use millrace_scheduler::tier::Key;
+use millrace_types::ids::{BlockHash, Time};
 
 use crate::event::Host;
 use crate::tiers::{HOSTS, World};

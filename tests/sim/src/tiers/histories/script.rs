@@ -1,8 +1,8 @@
 //! A world that a test drives step by step. Every check of the random worlds runs in it too.
 
-use millrace_core::cluster::NodeState;
-use millrace_core::ids::{Time, TokenId};
-use millrace_core::message::{DrainProgress, TierLoad};
+use millrace_cluster::cluster::NodeState;
+use millrace_types::ids::{Time, TokenId};
+use millrace_types::message::{DrainProgress, TierLoad};
 
 use super::clients::{Answer, Ask};
 use super::incidents::{Damage, Trouble};

@@ -1,11 +1,10 @@
 //! The hardware, the model and the flags of one cluster.
 
-use millrace_core::batch::BatchConfig;
-use millrace_core::layout::{KvDtype, KvLayout, KvParts};
-use millrace_core::route::policy::Policy;
-use millrace_core::tier::Limits;
-use millrace_core::tier::record::Format;
-use millrace_core::version::Version;
+use millrace_control::route::policy::Policy;
+use millrace_scheduler::batch::BatchConfig;
+use millrace_scheduler::tier::Limits;
+use millrace_scheduler::tier::record::Format;
+use millrace_types::layout::{KvDtype, KvLayout, KvParts};
 
 use crate::memory::STATE;
 use crate::plan::Plan;
@@ -102,7 +101,7 @@ impl Setup {
         world
     }
 
-    /// Nodes of the newest release on a fast network. The world uses no other part of a plan.
+    /// Nodes on a fast network. The world uses no other part of a plan.
     fn plan(&self, random: &mut Random) -> Plan {
         let mut plan = Plan::draw(random);
         let block_tokens = self.block_tokens;
@@ -129,7 +128,6 @@ impl Setup {
             waiting_max: 64,
             fingerprint: plan.model.fingerprint(),
         };
-        plan.versions.fill(Version::MAX);
         plan.vocab = 1_000;
         let layer_us = self.step_us / u64::from(LAYERS);
         plan.layer_us = (layer_us, layer_us + layer_us / 20);

@@ -2,7 +2,7 @@
 //!
 //! No check reads these. An excuse must be an event that the world has seen.
 
-use millrace_core::route::policy::Policy;
+use millrace_control::route::policy::Policy;
 
 use super::setup::{Model, ROOMY_BLOCKS, Setup};
 use super::strikes::Kind;

@@ -1,6 +1,6 @@
 //! The incidents of a random world. One begins at a time, mostly in the middle of a long load. Slow storage lasts beside later ones.
 
-use millrace_core::ids::{AttemptId, Time};
+use millrace_types::ids::{AttemptId, Time};
 
 use super::attempts::Attempt;
 use super::incidents::{Damage, Trouble};

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use millrace_core::ids::{BlockHash, Time, TokenId};
+use millrace_types::ids::{BlockHash, Time, TokenId};
 
 use super::clients::{Ask, Call};
 use super::{Action, Histories};

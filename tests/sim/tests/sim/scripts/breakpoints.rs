@@ -1,7 +1,7 @@
 //! Models with sliding windows or recurrent states resume a chat at its breakpoints, wherever its history is.
 
-use millrace_core::message::{Breakpoint, BreakpointKind, Hits};
-use millrace_core::route::policy::Policy;
+use millrace_control::route::policy::Policy;
+use millrace_types::message::{Breakpoint, BreakpointKind, Hits};
 
 use super::*;
 

@@ -1,5 +1,6 @@
 //! Drains, power losses and long pauses.
 
+use millrace_control::route::policy::Policy;
 use millrace_sim::tiers::histories::drains::{self, Agent};
 
 use super::*;
@@ -44,8 +45,8 @@ fn the_wait_for_a_node_that_never_returns_from_a_power_loss_is_bounded() {
 
 #[test]
 fn a_drain_moves_the_newest_histories_that_fit_and_reports_the_others() {
-    // A pool holds three histories and a half.
-    let mut script = Script::new(&Setup { pool_blocks: 2_250, disk_blocks: None, ..Setup::default() });
+    // A pool holds three histories and a half. Turns stay on one node, because a KV transfer into a full pool would evict another.
+    let mut script = Script::new(&Setup { pool_blocks: 2_250, disk_blocks: None, policy: Policy::Whole, ..Setup::default() });
     let mut drained = [1, 2, 3].map(|id| Agent::start(&mut script, id, DECODE_1, 8_000));
     script.wait(20.0);
     let mut others = [4, 5, 6, 7].map(|id| Agent::start(&mut script, id, [PREFILL, DECODE_2][id as usize % 2], 8_000));

@@ -1,6 +1,6 @@
 //! Requests wait at their gateway while the decode pools are full.
 
-use millrace_core::route::policy::Policy;
+use millrace_control::route::policy::Policy;
 use millrace_sim::tiers::histories::{Ask, Script, Setup, full_pools};
 
 #[test]

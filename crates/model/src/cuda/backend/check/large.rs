@@ -18,7 +18,7 @@ use crate::backend::weights::{FeedForward, Mixer};
 use crate::cuda::backend::{Pass, used};
 use crate::cuda::padded::ROWS_MAX;
 use crate::cuda::plan::{self, Plan};
-use crate::pool_size::StepLimits;
+use millrace_checkpoint::spec::GpuStep;
 
 /// Rows of a result that are compared.
 const KEPT_ROWS: usize = 256;
@@ -46,7 +46,7 @@ pub(crate) struct LargeSteps {
 
 impl LargeSteps {
     /// For an `excerpt` whose pool has this `layout`.
-    pub(crate) fn new(limits: StepLimits, excerpt: &ModelSpec, layout: KvLayout) -> Self {
+    pub(crate) fn new(limits: GpuStep, excerpt: &ModelSpec, layout: KvLayout) -> Self {
         let fitting = DECODE_BYTES_MAX / (layout.blocks(DECODE_POSITIONS) * layout.block_bytes());
         Self { tokens: limits.tokens, sequences: limits.rows.min(fitting.max(MIDDLE_SEQUENCES)), positions: excerpt.max_positions }
     }

@@ -1,14 +1,15 @@
 //! The check on the mock driver, with the faults of `kernels/tests/cuda/faults.h`.
 
 use millrace_checkpoint::{Checkpoint, ModelSpec};
-use millrace_types::layout::{KvCacheDtype, KvDtype};
+use millrace_types::layout::KvDtype;
 use tch::Device;
 
 use crate::cuda::mocks::{self, Planted};
 use crate::device::probe::Probe;
 use crate::engine::{BackendChoice, Source};
 use crate::fast_paths::{FastPath, FastPaths};
-use crate::{Compute, Dtype, ModelEngine, Settings};
+use crate::{Compute, ModelEngine, Settings};
+use millrace_types::layout::Dtype;
 
 /// The fast paths of these tests. `sparse-flash` needs vLLM's kernels, so the startup check would turn it off.
 const PATHS: FastPaths = FastPaths::ALL_ON_MOCK_DRIVER.without(FastPath::SparseFlash);
@@ -23,10 +24,9 @@ struct Case {
 
 impl Case {
     fn new(model: &str, (dtype, fp8_kv): (Dtype, bool)) -> Self {
-        let (mut checkpoint, mut compute) = (Checkpoint::open(&mocks::tiny(model)).unwrap(), Compute::fixed(1));
+        let (checkpoint, mut compute) = (Checkpoint::open(&mocks::tiny(model)).unwrap(), Compute::fixed(1));
         if fp8_kv {
-            checkpoint.cache_as(KvCacheDtype::Fp8);
-            compute.kv_dtype = Some(KvDtype::Int8);
+            compute.kv_dtype = Some(KvDtype::Fp8);
         }
         let settings = Settings { device: Device::Cpu, dtype, slots: 0, block_tokens: 16, compute };
         Self { spec: checkpoint.spec(), checkpoint, settings }

@@ -12,7 +12,8 @@ use super::*;
 use crate::cuda::{CudaSetup, mocks};
 use crate::engine::{BackendChoice, Source};
 use crate::fast_paths::FastPaths;
-use crate::{Compute, Dtype, ModelEngine, Settings, bench};
+use crate::{Compute, ModelEngine, Settings, bench};
+use millrace_types::layout::Dtype;
 
 const SLOTS: usize = 8;
 const NEW_TOKENS: usize = 19;
@@ -48,7 +49,7 @@ impl Load {
         let checkpoint = Checkpoint::open(&mocks::tiny(model)).unwrap();
         let open = |on| ModelEngine::new(Source::Checkpoint(&checkpoint), &checkpoint.spec(), settings(), on).unwrap();
         let engine = open(BackendChoice::Cuda { device_blocks: SLOTS, paths });
-        assert!(engine.reads_by_layer(), "{model}");
+        assert!(engine.info().reads_by_layer, "{model}");
         Self { model, history_blocks: engine.layout().blocks(48), engine, source: open(BackendChoice::CPU), prompts: 0 }
     }
 
@@ -81,7 +82,7 @@ impl Load {
         let deliver =
             |pages| cells(pages).for_each(|(slot, page)| slab.write(slot, page).copy_from_slice(&stored.read(slot, page)));
         cells(0..usize::MAX).for_each(|(slot, page)| slab.write(slot, page).fill(0xff));
-        let ahead = usize::from(self.engine.layer_pages_max());
+        let ahead = usize::from(self.engine.info().layer_pages_max);
         deliver(0..ahead);
         let mut step = self.step(history..history + NEW_TOKENS);
         step.repeatable = true;

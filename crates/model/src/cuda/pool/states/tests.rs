@@ -10,7 +10,8 @@ use crate::cuda::mocks;
 use crate::engine::BackendChoice;
 use crate::fast_paths::FastPaths;
 use crate::forward::{RankSetup, load_stage};
-use crate::{Compute, Dtype, Settings, bench};
+use crate::{Compute, Settings, bench};
+use millrace_types::layout::Dtype;
 
 mod slow {
     use super::*;

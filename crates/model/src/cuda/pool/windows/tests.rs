@@ -1,14 +1,15 @@
 //! Window slots over a paged slab, against the CPU backend with whole blocks. Only the windows that a step reads are mapped.
 
 use millrace_checkpoint::Checkpoint;
-use millrace_types::engine::Engine;
+use millrace_types::engine::{Engine, StepInput};
 use millrace_types::sampling::mix;
 
 use super::*;
 use crate::cuda::mocks;
 use crate::engine::{BackendChoice, Source};
 use crate::fast_paths::FastPaths;
-use crate::{Compute, Dtype, ModelEngine, Settings, bench};
+use crate::{Compute, ModelEngine, Settings, bench};
+use millrace_types::layout::Dtype;
 
 const SEQUENCES: usize = 3;
 
@@ -29,7 +30,7 @@ impl Pair {
             [(BackendChoice::Cuda { device_blocks, paths }, Some(0)), (BackendChoice::CPU, None)].map(|(backend, paged)| {
                 ModelEngine::paged(Source::Checkpoint(&checkpoint), &checkpoint.spec(), (settings, paged), backend).unwrap()
             });
-        Self { windows: engines[0].windows().unwrap(), engines, blocks, computed: [0; SEQUENCES] }
+        Self { windows: engines[0].info().windows.unwrap(), engines, blocks, computed: [0; SEQUENCES] }
     }
 
     /// Computes the next tokens of each (sequence, tokens), and prefetches the other sequences.
@@ -50,9 +51,8 @@ impl Pair {
         let table = |sequence: usize| slots(sequence).map(|slot| Slot(slot as u32)).collect();
         let others = (0..SEQUENCES).filter(|sequence| rows.iter().all(|row| row.0 != *sequence));
         let prefetches = others.map(|sequence| Prefetch::new(step[0].attempt, table(sequence))).collect();
-        self.engines[0].prefetch(prefetches);
-        let step: Vec<Row> = step.iter().map(|row| Row::new(row, true)).collect();
-        let [got, want] = self.engines.each_mut().map(|engine| Tensor::from_slice(&engine.logits_of(&step, &mut |_| ()).unwrap()));
+        let step = StepInput { rows: step, prefetches, repeatable: false };
+        let [got, want] = self.engines.each_mut().map(|engine| Tensor::from_slice(&engine.logits(&step, &mut |_| ()).unwrap()));
         let error = mocks::relative_error(&got, &want);
         assert!(error < 1e-4, "{rows:?} up to {:?}: {error}", self.computed);
     }

@@ -2,12 +2,12 @@
 
 use std::os::unix::fs::FileExt;
 
-use millrace_core::ids::SlotRef;
-use millrace_core::node::LinkNo;
-use millrace_core::tier::run::{BatchRead, Slice};
-use millrace_core::transfer::Grid;
-use millrace_core::transfer::gate::Gate;
 use millrace_kernels::slab::KvSlab;
+use millrace_scheduler::tier::run::Slice;
+use millrace_scheduler::transfer::gate::Gate;
+use millrace_types::ids::LinkNo;
+use millrace_types::ids::SlotRef;
+use millrace_types::transfer::Grid;
 
 use super::*;
 use crate::serve::pages::Pages;
@@ -55,7 +55,7 @@ impl Rig {
     }
 
     fn location(&self, index: u32) -> Location {
-        Location::new(key(1, 0), index, self.format.bytes() as u64)
+        Location { run: key(1, 0), index, record_bytes: self.format.bytes() as u64 }
     }
 
     /// Loads the blocks from the second on in two slices. Returns those that arrive whole, and checks their bytes.
@@ -74,8 +74,8 @@ impl Rig {
             let mut first = RunRead::new(key(1, 1), self.location(1), gate, Generation(0));
             first.block = 1;
             first.slice = Slice::new(index, 2);
-            let mut batch = BatchRead::new(first, hashes[1..].to_vec());
-            batch.slots.extend(table[1..].iter().filter(|_| is_direct).map(|at| at.slot));
+            let slots = table[1..].iter().filter(|_| is_direct).map(|at| at.slot).collect();
+            let batch = BatchRead { first, hashes: hashes[1..].to_vec(), group: None, slots };
             let Done::ReadBatch(_, reads) = self.tier.run(Job::ReadBatch(Arc::new(batch))) else { panic!("a batch ends as one") };
             intact.retain(|block| reads[*block as usize - 1].is_intact());
         }

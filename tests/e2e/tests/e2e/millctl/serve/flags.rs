@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 
-use coordinator::ctl::cluster_file::ClusterFile;
+use millctl::cluster_file::ClusterFile;
 use millrace_e2e::http::{self, Reply, bearer};
 use millrace_e2e::{WAIT_MAX, eventually, prompt, tiny_model, turns};
 use serde_json::{Value, json};

@@ -2,7 +2,7 @@
 
 use std::process::Stdio;
 
-use coordinator::ctl::cluster_file::ClusterFile;
+use millctl::cluster_file::ClusterFile;
 use millrace_e2e::process::home;
 use millrace_e2e::{WAIT_MAX, eventually, tiny_model, turns};
 use tokio::io::{AsyncBufReadExt, BufReader};

@@ -1,0 +1,9 @@
+//! Integration tests of the router.
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+mod route_correct;
+mod route_deadline;
+mod route_groups;
+mod route_place;
+mod route_policy;
+mod route_spread;
