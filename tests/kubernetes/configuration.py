@@ -12,17 +12,17 @@ from typing import Any, Iterator
 
 import images
 from release import CHART, Release
-from shell import CHECKOUT, Failure, check, run, wait_for
+from shell import Failure, check, run, wait_for
 
 MINIMAL = "--set=image.repository=example.com/millrace,models.a.huggingFace=org/a"
-RELEASES = CHECKOUT / "tests/data/released"
-# f7d2599 had no chart.
-RELEASED_CHARTS = ("9a27f77", "d5ab9fd", "4dc7b19", "f74ae7f", "45970d4", "aff6652", "e070c7a", "691ea50")
+RELEASED_VALUES = Path(__file__).with_name("released-values.yaml")
 DIGEST = "sha256:" + "0" * 64
 ROLES = ("prefill", "decode")
 EVICTABLE = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes"
 WRONG_VALUES = {
     "image.repository=": "image.repository is required",
+    "image.tag=0.8.0": "needs images of 0.9.0 or later",
+    "coordinator.protocolMax=6": "protocolMax no longer exists",
     "image.architecture=aarch64": "image.architecture.*arm64",
     "models=null": "models needs an entry",
     "coordinator.replicas=2": "coordinator.replicas.*1, 3, 5, 7",
@@ -73,7 +73,7 @@ WRONG_VALUES = {
 }
 OPTIONS = (
     "image.tag=20260101,image.pullSecrets[0].name=registry,api.tlsSecret=tls,api.keySecret=key",
-    "coordinator.replicas=5,coordinator.protocolMax=2,coordinator.nodeSelector.disk=ssd",
+    "coordinator.replicas=5,coordinator.nodeSelector.disk=ssd",
     "models.a.prefill.autoscaling.enabled=true,models.a.decode.autoscaling.enabled=true",
     "prefill.autoscaling.target=2048,decode.autoscaling.signal=perPod",
     "models.b.volume.persistentVolumeClaim.claimName=models,models.b.prefill.replicas=0",
@@ -157,12 +157,11 @@ def released_values() -> None:
     today = {settings: specs_of(*settings) for settings in cases}
     with tempfile.TemporaryDirectory() as folder:
         reused = shutil.copytree(CHART, Path(folder, "chart"))
-        for commit in RELEASED_CHARTS:
-            shutil.copy(RELEASES / commit / "chart-values.yaml", reused / "values.yaml")
-            for settings, new in today.items():
-                old = specs_of(*settings, chart=reused)
-                differing = [name for name in {*old, *new} if old.get(name) != new.get(name)]
-                check(old == new, f"with the values of {commit} and {settings}, {differing} differ")
+        shutil.copy(RELEASED_VALUES, reused / "values.yaml")
+        for settings, new in today.items():
+            old = specs_of(*settings, chart=reused)
+            differing = [name for name in {*old, *new} if old.get(name) != new.get(name)]
+            check(old == new, f"with the released values and {settings}, {differing} differ")
 
 
 def shared_claim() -> None:

@@ -15,6 +15,7 @@ WORK = Path("/var/lib/images")
 PACKAGE = WORK / "package"
 CA_ROOTS = "/etc/ssl/certs/ca-certificates.crt"
 CONTROL_BYTES_MAX = 100_000_000
+CONTROL_PROGRAMS = ("coordinator", "millctl", "millproxy")
 CUDA_STAGES = {"TORCH": "torch", "SYSTEM": "slim", "ROOTS": "base"}
 # The uncompressed size of each image that has been built.
 BYTES: dict[str, int] = {}
@@ -35,6 +36,18 @@ def build_all(binaries: Path) -> None:
         print(f"  image {name}: {BYTES[name] / 1e6:.0f} MB")
         for machine in cluster.machines():
             machine.ctr("images", "tag", f"{REPOSITORY}/{name}:test", f"{REPOSITORY}/{name}:next")
+
+
+def build_released(binaries: Path) -> None:
+    """Today's images with the release's programs in them, under the tag `released`."""
+    for name in ("control", "node-cpu"):
+        programs = binaries.iterdir() if name == "node-cpu" else map(binaries.joinpath, CONTROL_PROGRAMS)
+        container = buildah("from", "--pull-never", "--quiet", f"{REPOSITORY}/{name}:test").strip()
+        buildah("copy", container, *programs, "/opt/millrace/bin/")
+        # The release is built without optimisation, and its kernels then overflow the default stack.
+        buildah("config", f"--env=RUST_MIN_STACK={64 << 20}", container)
+        buildah("commit", "--rm", container, f"{REPOSITORY}/{name}:released")
+        load(name, "released")
 
 
 def check_release_size() -> None:
@@ -78,9 +91,9 @@ def from_scratch(name: str, files: dict[str, str], instruction: str) -> None:
     shutil.rmtree(WORK / name)
 
 
-def load(name: str) -> int:
+def load(name: str, tag: str = "test") -> int:
     """Hands the image to every machine and returns its uncompressed size."""
-    image, archive = f"{REPOSITORY}/{name}:test", WORK / f"{name}.tar"
+    image, archive = f"{REPOSITORY}/{name}:{tag}", WORK / f"{name}.tar"
     buildah("push", image, f"docker-archive:{archive}:{image}")
     for machine in cluster.machines():
         machine.ctr("images", "import", archive)

@@ -47,6 +47,7 @@ def exposing(release: Release) -> Iterator[None]:
     """Runs Traefik, and adds the example to the values of a release that is not installed yet."""
     values, objects = example(release.namespace)
     release.kubectl("create", "secret", "tls", "llm-tls", "--cert", CERTIFICATE, "--key", KEY)
+    release.kubectl("create", "secret", "generic", "millrace-key", f"--from-literal=api-key={release.key}")
     release.kubectl("create", "-f-", stdin=objects)
     file = Path(release.work, f"{release.namespace}-ingress.yaml")
     file.write_text(values)

@@ -52,7 +52,7 @@ def machines_in(zone_names: list[str]) -> Iterator[None]:
     for number, zone in enumerate(zone_names):
         name = f"gpu-{number}-{zone or 'none'}"
         labels = {"pool": "gpu", "kubernetes.io/hostname": name, **({ZONE: zone} if zone else {})}
-        capacity = {"cpu": "64", "memory": "512Gi", "pods": "10", "nvidia.com/gpu": "1"}
+        capacity = {"cpu": "64", "memory": "512Gi", "ephemeral-storage": "1Ti", "pods": "10", "nvidia.com/gpu": "1"}
         metadata = {"name": name, "labels": labels}
         nodes.append({"apiVersion": "v1", "kind": "Node", "metadata": metadata, "status": {"capacity": capacity}})
     cluster.create(*nodes)

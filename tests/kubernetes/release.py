@@ -26,8 +26,6 @@ class Release:
     namespace: str = field(default_factory=lambda: f"millrace-test-{secrets.token_hex(3)}")
     key: str = field(default_factory=lambda: secrets.token_hex(24))
     admin_key: str = field(default_factory=lambda: secrets.token_hex(24))
-    # An earlier release's chart, from which `install` upgrades.
-    previous_chart: Path | None = None
     settings: dict[str, object] = field(default_factory=dict)
     url: str = ""
 

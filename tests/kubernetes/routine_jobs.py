@@ -52,13 +52,7 @@ def pending_decode_pool(release: Release) -> None:
 
 def deleted_adapter(release: Release) -> None:
     """A trainer deletes its adapter's directory, a new image replaces every pod, and the release is reinstalled."""
-    files = [f"--from-file={file}" for file in (DATA / "lora/plain").glob("adapter_*")]
-    release.kubectl("create", "configmap", "trainer", *files)
-    mounts: dict[str, object] = {}
-    for component in ("coordinator", *POOLS):
-        mounts[f"{component}.extraVolumes"] = [{"name": "trainer", "configMap": {"name": "trainer", "optional": True}}]
-        mounts[f"{component}.extraVolumeMounts"] = [{"name": "trainer", "mountPath": "/trainer"}]
-    release.upgrade({**TINY, **mounts})
+    release.upgrade({**TINY, **mount_trainer(release)})
     release.millctl("lora", "add", "policy", "/trainer")
     check(answer(release, "policy") != answer(release, "tiny"), "the adapter changes nothing")
 
@@ -73,6 +67,17 @@ def deleted_adapter(release: Release) -> None:
     release.helm("uninstall", "millrace", "--cascade=foreground", "--wait")
     release.upgrade({})
     check(answer(release, "policy") == expected, "the adapter has not outlasted its nodes")
+
+
+def mount_trainer(release: Release) -> dict[str, object]:
+    """Creates the ConfigMap `trainer` with an adapter. Returns the settings that mount it at /trainer."""
+    files = [f"--from-file={file}" for file in (DATA / "lora/plain").glob("adapter_*")]
+    release.kubectl("create", "configmap", "trainer", *files)
+    mounts: dict[str, object] = {}
+    for component in ("coordinator", *POOLS):
+        mounts[f"{component}.extraVolumes"] = [{"name": "trainer", "configMap": {"name": "trainer", "optional": True}}]
+        mounts[f"{component}.extraVolumeMounts"] = [{"name": "trainer", "mountPath": "/trainer"}]
+    return mounts
 
 
 def answer(release: Release, model: str) -> list[int]:

@@ -34,6 +34,7 @@ import lost_machine
 import memory
 import mock_model
 import placement
+import released
 import rollouts
 import routes
 import routine_jobs
@@ -86,6 +87,7 @@ ON_THREE_MACHINES = {
     "autoscale": autoscaling.follow_sessions,
     "pending-decode-pool": routine_jobs.pending_decode_pool,
     "deleted-adapter": routine_jobs.deleted_adapter,
+    "from-release": released.upgrade,
     "vanished-machine": lost_machine.vanish,
     "dead-machine": lost_machine.die,
 }
@@ -108,7 +110,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--kubeconfig", type=Path, help="use a temporary namespace on this cluster instead")
     parser.add_argument("--values", type=Path, help="for --kubeconfig: values with the image and a reachable Service")
     parser.add_argument("--logs", type=Path, help="copy the private cluster's logs and load results here")
-    parser.add_argument("--from-chart", type=Path, help="install this earlier chart first, and upgrade from it")
+    parser.add_argument("--released", type=Path, help="for from-release: what tests/released/build_programs.py prints")
     parser.add_argument("--keep", action="store_true", help="leave the private cluster running until Ctrl-C")
     parser.add_argument("--render", action="store_true", help="only check what the chart renders; needs no cluster")
     parser.add_argument("--supported", action="store_true", help="only check that this machine can host the cluster")
@@ -127,6 +129,8 @@ def parse_arguments() -> argparse.Namespace:
     if any(name in SCENARIOS for name in chosen):
         chosen.insert(0, "install")
     args.scenarios = [name for name in dict.fromkeys(chosen) if name in available]
+    if "from-release" in args.scenarios and not (args.released or args.list or args.render or args.supported):
+        parser.error("the scenario from-release needs --released")
     return args
 
 
@@ -160,7 +164,7 @@ def run_scenarios(release: Release, names: list[str]) -> None:
 
 def on_named_cluster(args: argparse.Namespace, work: Path) -> None:
     check(args.kubeconfig.is_file(), f"--kubeconfig {args.kubeconfig}: no such file")
-    release = Release(args.kubeconfig, args.bin.resolve(), work, [VALUES, args.values], previous_chart=args.from_chart)
+    release = Release(args.kubeconfig, args.bin.resolve(), work, [VALUES, args.values])
     release.create_namespace()
     try:
         run_scenarios(release, args.scenarios)
@@ -181,6 +185,9 @@ def on_private_cluster(args: argparse.Namespace, work: Path) -> None:
         building = pool.submit(images.build_all, args.bin)
         cluster.start()
         building.result()
+        if "from-release" in args.scenarios and args.machines == machines_for("from-release"):
+            images.build_released(args.released / "bin")
+            shutil.copytree(args.released / "chart", released.CHART)
 
     hub = Hub(sandbox.ADDRESS, "hub-token")
     values = {
@@ -223,7 +230,6 @@ def with_real_model(args: argparse.Namespace, hub: Hub, names: list[str]) -> Non
     cluster.create(cluster.volume("models", folder))
 
     release = new_release(args, hub, VALUES)
-    release.previous_chart = args.from_chart
     volume = release.create_claim("models", storageClassName="models")
     values = args.inside / "model.json"
     values.write_text(json.dumps({"models": {"smollm2": {"huggingFace": "", "volume": volume, "path": model}}}))

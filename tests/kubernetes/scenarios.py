@@ -23,10 +23,6 @@ from shell import check, run, wait_for
 
 
 def install(release: Release) -> None:
-    if release.previous_chart:
-        release.helm("install", "millrace", release.previous_chart, *release.values({}))
-        release.settle()
-        release.helm("upgrade", "millrace", CHART, "--reuse-values")
     release.upgrade({})
     check_serving(release)
     release.check_golden(rows=3)

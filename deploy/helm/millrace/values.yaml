@@ -92,8 +92,6 @@ coordinator:
     size: 8Gi
     # Empty selects the default StorageClass.
     className: ""
-  # Holds the cluster's protocol version, so that an upgrade can be rolled back. 0 means no limit.
-  protocolMax: 0
   # Serves requests that cannot meet the SLO of `settings` late, instead of refusing them.
   serveLate: false
   # Lets pools scale to zero: a request waits this long for its model's first node. 0 refuses it at once.

@@ -104,7 +104,6 @@ groups:
         expr: |-
           max by (job, node) (
             millrace_node_kv_cache_usage_ratio{job="millrace"} - millrace_node_flex_kv_cache_usage_ratio{job="millrace"}
-            or millrace_node_kv_cache_usage_ratio{job="millrace"} unless on (job, node) millrace_node_flex_kv_cache_usage_ratio{job="millrace"}
           ) > 0.95
         for: 10m
         labels: {severity: warning}
@@ -115,7 +114,6 @@ groups:
         expr: |-
           max by (job, node) (
             rate(millrace_node_preemptions_total{job="millrace"}[5m]) - rate(millrace_node_flex_preemptions_total{job="millrace"}[5m])
-            or rate(millrace_node_preemptions_total{job="millrace"}[5m]) unless on (job, node) millrace_node_flex_preemptions_total{job="millrace"}
           ) > 0.1
         for: 10m
         labels: {severity: warning}

@@ -16,7 +16,7 @@
   {{- $_ := set $this.values "affinity" (dict "podAffinity" (dict "requiredDuringSchedulingIgnoredDuringExecution" (list $together))) -}}
 {{- end -}}
 {{- $downloadsAdapters := false -}}
-{{- range dig "lora" "modules" dict $model }}{{ $downloadsAdapters = or $downloadsAdapters .huggingFace }}{{ end -}}
+{{- range ($model.lora).modules }}{{ $downloadsAdapters = or $downloadsAdapters .huggingFace }}{{ end -}}
 {{- /* The node itself fetches such a model, into the Hugging Face cache. */ -}}
 {{- $fetches := include "millrace.fetchesModel" . -}}
 {{- $models := empty $fetches | ternary (list $model) list -}}
@@ -129,7 +129,7 @@ spec:
         {{- if $shared.volume }}
         - {name: kv-shared, mountPath: /kv-shared}
         {{- end }}
-        {{- if (.root.Values.kvSharedMemory | default dict).volume }}
+        {{- if (.root.Values.kvSharedMemory).volume }}
         - {name: kv-sockets, mountPath: /kv-sockets}
         {{- end }}
         {{- if gt (mul .ranks .hosts) 1 }}
@@ -155,7 +155,7 @@ spec:
 - name: kv-shared
   {{- toYaml . | nindent 2 }}
 {{- end }}
-{{- with (.root.Values.kvSharedMemory | default dict).volume }}
+{{- with (.root.Values.kvSharedMemory).volume }}
 - name: kv-sockets
   {{- toYaml . | nindent 2 }}
 {{- end }}
@@ -207,7 +207,7 @@ spec:
 {{- with $values.dataConnections }}
 - --data-connections={{ . }}
 {{- end }}
-{{- if (.root.Values.kvSharedMemory | default dict).volume }}
+{{- if (.root.Values.kvSharedMemory).volume }}
 - --kv-socket-dir=/kv-sockets
 {{- end }}
 - --certs=/certs

@@ -71,7 +71,7 @@ their weights, but would score a spread constraint on its own scale.
   {{- $_ := set $group "matchLabelKeys" (list "leaderworkerset.sigs.k8s.io/group-key") -}}
 {{- end -}}
 {{- $attraction := $affinity.podAffinity | default dict -}}
-{{- if dig "strictReplicas" false (.root.Values.zones | default dict) -}}
+{{- if (.root.Values.zones).strictReplicas -}}
   {{- $required := "requiredDuringSchedulingIgnoredDuringExecution" -}}
   {{- $_ := set $attraction $required (append (get $attraction $required | default list) $group) -}}
 {{- else if not $attraction -}}

@@ -22,7 +22,7 @@ annotations:
 automountServiceAccountToken: false
 enableServiceLinks: false
 {{- /* An account whose role opens the response store is for the coordinators alone. */}}
-{{- $opensStore := and (dig "s3" "instanceCredentials" false (.root.Values.responses | default dict)) (not .root.Values.coordinator.serviceAccountName) }}
+{{- $opensStore := and ((.root.Values.responses).s3).instanceCredentials (not .root.Values.coordinator.serviceAccountName) }}
 {{- $shared := and $opensStore (ne .component "coordinator") | ternary "" (include "millrace.serviceAccount" .root) }}
 {{- with .values.serviceAccountName | default $shared }}
 serviceAccountName: {{ quote . }}
@@ -44,15 +44,20 @@ imagePullSecrets:
 {{- include (gt (int .hosts) 1 | ternary "millrace.groupPlacement" "millrace.placement") . }}
 {{- end -}}
 
-{{/* Fields of every container. Takes root, image and values. */}}
-{{- define "millrace.container" -}}
+{{/* An image's full name. Takes root and image. */}}
+{{- define "millrace.image" -}}
 {{- $image := .root.Values.image -}}
 {{- $tag := $image.tag | default .root.Chart.AppVersion | toJson | trimAll "\"" -}}
 {{- with $image.digests -}}
   {{- $tag = get . $.image | required (printf "image.digests lacks %s, which this release runs" $.image) | printf "%s@%s" $tag -}}
 {{- end -}}
-image: {{ printf "%s/%s:%s" (trimSuffix "/" $image.repository) .image $tag | quote }}
-imagePullPolicy: {{ $image.pullPolicy }}
+{{- printf "%s/%s:%s" (trimSuffix "/" $image.repository) .image $tag -}}
+{{- end -}}
+
+{{/* Fields of every container. Takes root, image and values. */}}
+{{- define "millrace.container" -}}
+image: {{ include "millrace.image" . | quote }}
+imagePullPolicy: {{ .root.Values.image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
 securityContext:
   allowPrivilegeEscalation: false
@@ -100,7 +105,7 @@ readinessProbe:
 
 {{- define "millrace.env" -}}
 - {name: MILLRACE_LOG, value: {{ quote .root.Values.log.filter }}}
-{{- range $name, $value := (.root.Values.monitoring | default dict).otel }}
+{{- range $name, $value := (.root.Values.monitoring).otel }}
 - {name: {{ $name }}, value: {{ quote $value }}}
 {{- end }}
 {{- with .values.extraEnv }}

@@ -1,5 +1,6 @@
 {{/*
-Templates read values that 9a27f77 lacked with `dig` or `default`: `helm upgrade --reuse-values` keeps that chart's defaults.
+Helm deletes a value that a file leaves empty, so templates read optional sections with `default dict`. A value that is newer than 0.8.0
+needs its default in the template too, because `helm upgrade --reuse-values` keeps the defaults of the chart that it replaces.
 */}}
 
 {{/* Bytes of a size (100GiB) or of a Kubernetes quantity (2Gi, 1e9); 0 for none. */}}
@@ -69,7 +70,7 @@ hosts, data (the data-parallel ranks of a replica), nodes and ranks on each host
 {{- $disk := dict -}}
 {{- if $given.size -}}
   {{- $disk = dict "size" $given.size "path" "/kv-disk" -}}
-  {{- if dig "claim" "size" "" $given -}}
+  {{- if ($given.claim).size -}}
     {{- $_ := set $disk "claim" $given.claim -}}
   {{- else -}}
     {{- $_ := set $disk "volume" ($given.volume | default (dict "emptyDir" dict)) -}}
@@ -148,7 +149,7 @@ so a GPU pool that still has them gets its own.
 {{- $volume := .disk.volume | default dict -}}
 {{- if and (hasKey $volume "emptyDir") (not (dig "emptyDir" "medium" "" $volume)) }}{{ $sizes = append $sizes .disk.size }}{{ end -}}
 {{- $nodeCache := .values.cacheVolume | default (dict "emptyDir" dict) -}}
-{{- if hasKey $nodeCache "emptyDir" }}{{ $sizes = append $sizes (dig "lora" "cacheSize" "" .model | default "10GiB") }}{{ end -}}
+{{- if hasKey $nodeCache "emptyDir" }}{{ $sizes = append $sizes ((.model.lora).cacheSize | default "10GiB") }}{{ end -}}
 {{- $gib := 0 -}}
 {{- range compact $sizes }}{{ $gib = add $gib (include "millrace.gibFor" .) }}{{ end -}}
 {{- $gib -}}

@@ -151,9 +151,6 @@ spec:
             {{- with $rollouts }}
             - {name: MILLRACE_ROLLOUT, value: {{ join "," . | quote }}}
             {{- end }}
-            {{- with $values.protocolMax }}
-            - {name: MILLRACE_PROTOCOL_MAX, value: {{ quote . }}}
-            {{- end }}
             {{- with $s3.endpoint }}
             - {name: AWS_ENDPOINT_URL, value: {{ quote . }}}
             {{- end }}

@@ -68,7 +68,7 @@
   {{- end -}}
 
   {{- $disk := $values.kvDisk | default dict -}}
-  {{- with dig "claim" "size" "" $disk -}}
+  {{- with ($disk.claim).size -}}
     {{- if $disk.volume }}{{ fail (printf "%s.kvDisk takes either claim or volume" $at) }}{{ end -}}
     {{- if not $disk.size }}{{ fail (printf "%s.kvDisk.claim needs kvDisk.size" $at) }}{{ end -}}
     {{- if gt $hosts 1 }}{{ fail (printf "%s.kvDisk.claim is not supported with nnodes above 1; use kvDisk.volume" $at) }}{{ end -}}
@@ -76,7 +76,7 @@
       {{- fail (printf "%s.kvDisk.claim.size of %s is less than kvDisk.size of %s" $at . $disk.size) -}}
     {{- end -}}
   {{- else -}}
-    {{- if dig "claim" "className" "" $disk }}{{ fail (printf "%s.kvDisk.claim needs a size" $at) }}{{ end -}}
+    {{- if ($disk.claim).className }}{{ fail (printf "%s.kvDisk.claim needs a size" $at) }}{{ end -}}
   {{- end -}}
   {{- $gib := include "millrace.ephemeralGib" (set . "root" $) | int64 -}}
   {{- with dig "limits" "ephemeral-storage" "" $values.resources -}}

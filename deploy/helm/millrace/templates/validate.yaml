@@ -56,8 +56,8 @@
 {{- end -}}
 {{- $exposures := dict
   (printf "service.type %s" .Values.service.type) (ne .Values.service.type "ClusterIP")
-  "ingress.enabled" (.Values.ingress | default dict).enabled
-  "httpRoute.enabled" (.Values.httpRoute | default dict).enabled -}}
+  "ingress.enabled" (.Values.ingress).enabled
+  "httpRoute.enabled" (.Values.httpRoute).enabled -}}
 {{- range $setting, $isSet := $exposures -}}
   {{- if and $isSet (not (include "millrace.mayExpose" $)) -}}
     {{- fail (printf "%s would expose the API without a key; set api.keySecret, or api.allowUnprotected=true" $setting) -}}
@@ -86,7 +86,7 @@
     {{- fail (printf "%s and %s have the same servedName" (get $served .servedName) $at) -}}
   {{- end -}}
   {{- $_ := set $served .servedName $at -}}
-  {{- range $name, $module := dig "lora" "modules" dict . -}}
+  {{- range $name, $module := (.lora).modules -}}
     {{- if and $module.path (not (hasPrefix "/" $module.path)) (not $model.volume) -}}
       {{- fail (printf "%s.lora.modules.%s needs huggingFace, an absolute path, or a path in the model's volume" $at $name) -}}
     {{- end -}}
