@@ -1,4 +1,4 @@
-"""Builds a release's servers from the git history, once, and prints their folder, for `make test-upgrade`.
+"""Builds the newest release from the git history, once, and prints a folder with its programs (bin) and its chart.
 
 The sources, the lock file and the features are the release's. The build has a temporary target directory, which starts
 with a copy of the dependencies that this checkout has compiled for its tests, so build those first. The release's own
@@ -20,13 +20,10 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 PROFILE = "local"
 CACHE = Path.home() / ".cache/millrace/released"
-PROGRAMS = ("coordinator", "prefill-node", "decode-node")
+RELEASE = "ec9d1f3"
+PROGRAMS = ("coordinator", "prefill-node", "decode-node", "millctl", "millproxy")
 # A profile with less optimisation would make Cargo compile the copied dependencies again.
 UNOPTIMISED_RUSTC = '#!/usr/bin/env bash\nexec "$@" -C opt-level=0 -C debug-assertions=off -C codegen-units=16\n'
-
-
-def releases() -> list[str]:
-    return sorted(folder.name for folder in (ROOT / "tests/data/released").iterdir())
 
 
 def target_directory() -> Path:
@@ -46,7 +43,7 @@ def can_start(folder: Path) -> bool:
     """Programs from an earlier build do not start once their LibTorch is gone."""
     return all(
         path.is_file() and subprocess.run([path, "--version"], capture_output=True, check=False).returncode == 0
-        for path in (folder / program for program in PROGRAMS)
+        for path in (folder / "bin" / program for program in PROGRAMS)
     )
 
 
@@ -90,9 +87,10 @@ def install(repository: Path, commit: str, folder: Path) -> None:
         source, target, programs = (Path(scratch, name) for name in ("source", "target", "programs"))
         extract(repository, commit, source)
         build(source, target)
-        programs.mkdir()
+        (programs / "bin").mkdir(parents=True)
+        (source / "deploy/helm/millrace").rename(programs / "chart")
         for name in PROGRAMS:
-            (target / PROFILE / name).rename(programs / name)
+            (target / PROFILE / name).rename(programs / "bin" / name)
         if not can_start(programs):
             sys.exit(f"the programs of {commit} were built, but do not start")
         shutil.rmtree(folder, ignore_errors=True)
@@ -101,12 +99,11 @@ def install(repository: Path, commit: str, folder: Path) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("release", choices=releases())
     parser.add_argument("--repository", type=Path, default=ROOT, help="a clone that has the release")
     args = parser.parse_args()
-    folder = CACHE / args.release
+    folder = CACHE / RELEASE
     if not can_start(folder):
-        install(args.repository, args.release, folder)
+        install(args.repository, RELEASE, folder)
     print(folder)
 
 
