@@ -8,11 +8,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use millrace_adapters::{Copies, Keeping};
+use millrace_adapters::{AdapterCopy, Copies, Keeping};
 use millrace_cluster::cluster::{Cluster, Node};
 use millrace_control::freshness::Standing;
 use millrace_net::endpoint::Endpoint;
-use millrace_types::message::{Adapter, AdapterCopy, AdapterList, Hello, WeightsSource};
+use millrace_types::message::{Adapter, AdapterList, Hello, WeightsSource};
 use tokio::task::spawn_blocking;
 
 use crate::dispatch::Dispatcher;
@@ -39,9 +39,6 @@ impl AdapterCopies {
 
     /// Copies an adapter that the log has at the index `applied`. The error says why it has no copy.
     pub(crate) async fn keep(&self, adapter: &Adapter, applied: u64) -> Result<(), String> {
-        if !needs_copy(adapter) {
-            return Ok(());
-        }
         let (copies, adapter) = (self.copies.clone(), adapter.clone());
         match spawn_blocking(move || copies.keep(&adapter, applied)).await.map_err(|error| error.to_string())? {
             AdapterCopy::Kept => Ok(()),
@@ -67,11 +64,8 @@ impl AdapterCopies {
         loop {
             // A replica that is replaying its log would delete an adapter that a later entry adds again.
             if dispatcher.lifecycle().standing(Instant::now()) == Standing::Fresh {
-                let (list, changed_at) = {
-                    let cluster = dispatcher.gateway().cluster.read();
-                    (wanted(&cluster), cluster.adapters_changed())
-                };
-                if swept_at.replace(changed_at) != Some(changed_at) {
+                let list = wanted(&dispatcher.gateway().cluster.read());
+                if swept_at.replace(list.changed_at) != Some(list.changed_at) {
                     self.remove_others(&list).await;
                 }
                 self.keeping.take_list(list);
@@ -93,7 +87,7 @@ impl AdapterCopies {
 }
 
 /// An adapter from the Hub needs no copy, since its commit does not change.
-fn needs_copy(adapter: &Adapter) -> bool {
+pub(crate) fn needs_copy(adapter: &Adapter) -> bool {
     Path::new(&adapter.source).is_absolute()
 }
 
@@ -101,6 +95,7 @@ fn needs_copy(adapter: &Adapter) -> bool {
 fn wanted(cluster: &Cluster) -> AdapterList {
     let mut list = AdapterList {
         index: cluster.applied(),
+        changed_at: cluster.adapters_changed(),
         adapters: cluster.adapters().iter().map(|each| each.adapter.clone()).filter(needs_copy).collect(),
         ..Default::default()
     };

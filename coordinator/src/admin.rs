@@ -62,7 +62,7 @@ use crate::models::Checkpoints;
 use crate::propose::{NoAnswer, Proposer};
 
 /// How long a member may take to say how it is.
-pub const MEMBER_WAIT_MAX: Duration = Duration::from_millis(500);
+pub(crate) const MEMBER_WAIT_MAX: Duration = Duration::from_millis(500);
 /// Bytes of a query.
 pub const QUERY_BYTES_MAX: usize = 8 << 20;
 /// Tokens of an answer that `route_explain` assumes.
@@ -81,7 +81,6 @@ pub struct Admin {
     refusals: Refusals,
     copies: report::Copies,
     probes: awaited::Awaited<millrace_types::message::ProbeReport>,
-    adapter_copies: awaited::Awaited<millrace_types::message::AdapterCopy>,
     pub(crate) own_copies: AdapterCopies,
     pub(crate) accounting: Arc<Accounting>,
     pub(crate) limiter: Arc<Limiter>,
@@ -130,7 +129,6 @@ impl Admin {
             refusals,
             copies: report::Copies::default(),
             probes: awaited::Awaited::default(),
-            adapter_copies: awaited::Awaited::default(),
         }
     }
 

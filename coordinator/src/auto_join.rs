@@ -15,7 +15,7 @@ use millrace_net::link::{HELLO_TIMEOUT, Link};
 use millrace_net::renew;
 use millrace_net::shutdown::Shutdown;
 use millrace_types::ids::{Epoch, NodeId, ReplicaId};
-use millrace_types::message::{Frame, Hello, Role};
+use millrace_types::message::{Frame, Hello, LinkPurpose, Role};
 use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -46,7 +46,15 @@ pub async fn identify(mut config: ReplicaConfig, endpoint: &Endpoint, shutdown: 
         return Ok(Some(config));
     }
     let (cluster, name) = (config.flags.cluster.clone(), config.flags.name.clone());
-    let hello = Hello { cluster, name, instance: rand::random(), node: NodeId(0), epoch: Epoch(0), model: None };
+    let hello = Hello {
+        cluster,
+        name,
+        instance: rand::random(),
+        node: NodeId(0),
+        epoch: Epoch(0),
+        model: None,
+        purpose: LinkPurpose::Main,
+    };
     let ordinals: Vec<u64> = config.peers.keys().map(|id| id.0).collect();
     let empty = PeerState::Empty { instance: rand::random(), ordinals: ordinals.clone() };
     let mut answering = JoinSet::new();
@@ -63,7 +71,7 @@ pub async fn identify(mut config: ReplicaConfig, endpoint: &Endpoint, shutdown: 
 }
 
 /// Asks for one membership change after another until this replica is a voter or the learner that it should be, or until shutdown.
-pub async fn become_voter(config: ReplicaConfig, proposer: Proposer, shutdown: Shutdown) {
+pub(crate) async fn become_voter(config: ReplicaConfig, proposer: Proposer, shutdown: Shutdown) {
     let address = config.address(&proposer.cluster.read());
     let is_learner = config.flags.is_learner(config.flags.id);
     let id = config.me.0;

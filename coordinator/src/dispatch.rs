@@ -50,7 +50,7 @@ use wakers::Wakers;
 /// Events that can always wait for a client. More can while its tenant has memory for them.
 pub const EVENTS_MAX: usize = 1024;
 /// A client loses its request if no further event can wait for so long.
-pub const CLIENT_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(10);
+pub(crate) const CLIENT_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(10);
 
 /// The memory limit allows one open request for so many bytes. Large prompts also count in the memory budget.
 const MEMORY_PER_REQUEST_BYTES: u64 = 256 << 10;

@@ -17,7 +17,7 @@ use millrace_net::frame::FRAME_MAX;
 use millrace_net::link::{Link, LinkError, LinkReceiver};
 use millrace_net::shutdown::Shutdown;
 use millrace_types::ids::{Epoch, NodeId, ReplicaId};
-use millrace_types::message::{Frame, Hello, Role};
+use millrace_types::message::{Frame, Hello, LinkPurpose, Role};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc};
 use tracing::{debug, info, warn};
@@ -30,9 +30,9 @@ use millrace_control::deltas::Reported;
 use millrace_control::nodes::Outbox;
 
 /// Commands and queries of peers that are being answered at a time; one more is refused.
-pub const ANSWERING_MAX: usize = 256;
+pub(crate) const ANSWERING_MAX: usize = 256;
 /// Raft frames that wait for the links; what does not fit is dropped, which raft takes as loss.
-pub const RAFT_FRAMES_MAX: usize = 4096;
+pub(crate) const RAFT_FRAMES_MAX: usize = 4096;
 /// Largest raft frame that fits a link's frame with its preamble and archive.
 const RAFT_FRAME_BYTES_MAX: usize = FRAME_MAX - 1024;
 
@@ -60,6 +60,7 @@ impl Links {
             node: NodeId(0),
             epoch: Epoch(self.config.me.0),
             model: None,
+            purpose: LinkPurpose::Main,
         }
     }
 
@@ -79,7 +80,7 @@ impl Links {
     }
 
     /// Keeps this replica's copies of adapters, until `over` begins.
-    pub async fn copy_adapters(self: Arc<Self>, endpoint: Endpoint, over: Shutdown) {
+    pub(crate) async fn copy_adapters(self: Arc<Self>, endpoint: Endpoint, over: Shutdown) {
         let hello = self.hello();
         tokio::select! {
             () = self.admin.own_copies.follow_log(&self.dispatcher, &endpoint, &hello) => {}
@@ -102,11 +103,13 @@ impl Links {
     }
 
     async fn serve(self: Arc<Self>, link: Link, receiver: LinkReceiver) {
-        match link.peer().role {
-            Role::Coordinator => self.serve_replica(link, receiver).await,
-            Role::Prefill | Role::Decode if link.hello().is_for_weights() => self.serve_weights(link, receiver).await,
-            Role::Prefill | Role::Decode => self.serve_node(link, receiver).await,
-            Role::Admin => self.serve_admin(link, receiver).await,
+        match (link.peer().role, link.hello().purpose) {
+            (Role::Coordinator, _) => self.serve_replica(link, receiver).await,
+            (Role::Admin, _) => self.serve_admin(link, receiver).await,
+            (Role::Prefill | Role::Decode, LinkPurpose::Main) => self.serve_node(link, receiver).await,
+            (Role::Prefill | Role::Decode, LinkPurpose::Weights) => self.serve_weights(link, receiver).await,
+            (Role::Prefill | Role::Decode, LinkPurpose::Adapters) => self.admin.own_copies.keeping.serve(link, receiver).await,
+            (Role::Prefill | Role::Decode, LinkPurpose::Probe) => link.close("a coordinator answers no probes"),
         }
     }
 
@@ -149,7 +152,7 @@ fn outbox(link: &Link) -> Outbox {
 }
 
 /// Carries raft's frames to the links, until raft stops. A frame for a replica without a link is dropped: raft sends again.
-pub async fn carry_raft(proposer: Proposer, mut frames: mpsc::Receiver<(u64, Vec<u8>)>) {
+pub(crate) async fn carry_raft(proposer: Proposer, mut frames: mpsc::Receiver<(u64, Vec<u8>)>) {
     while let Some((to, frame)) = frames.recv().await {
         if frame.len() > RAFT_FRAME_BYTES_MAX {
             warn!(to, bytes = frame.len(), "dropped a Raft frame that is too large to send");

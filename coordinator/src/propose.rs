@@ -16,9 +16,9 @@ use crate::state::SharedCluster;
 use millrace_log::{ProposeError, RaftHandle};
 
 /// How long a command may take to be applied.
-pub const COMMIT_WAIT_MAX: Duration = Duration::from_secs(3);
+pub(crate) const COMMIT_WAIT_MAX: Duration = Duration::from_secs(3);
 /// How long a follower waits for the leader's answer: a little longer.
-pub const FORWARD_WAIT_MAX: Duration = Duration::from_secs(4);
+pub(crate) const FORWARD_WAIT_MAX: Duration = Duration::from_secs(4);
 /// How long an operator's change waits for a leader, and how often it tries meanwhile.
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(3);
 const LEADER_PAUSE: Duration = Duration::from_millis(20);

@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use millrace_control::nodes::Outbox;
 
 /// Questions in flight to all replicas; one more is refused with [`CallError::Busy`].
-pub const CALLS_MAX: usize = 1024;
+pub(crate) const CALLS_MAX: usize = 1024;
 
 /// Links to one replica that are kept; the oldest is forgotten. Two arise when both ends dial.
 pub const LINKS_MAX: usize = 4;
@@ -92,7 +92,7 @@ impl Replicas {
     }
 
     /// The replicas to which links are up.
-    pub fn linked_ids(&self) -> Vec<ReplicaId> {
+    pub(crate) fn linked_ids(&self) -> Vec<ReplicaId> {
         self.inner.lock().links.keys().copied().collect()
     }
 

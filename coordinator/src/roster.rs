@@ -60,7 +60,7 @@ impl Roster {
     }
 
     /// The number of the replica of this name. One that nobody has heard of yet gets the number that its name ends in.
-    pub fn id_of(&self, name: &str) -> Option<ReplicaId> {
+    pub(crate) fn id_of(&self, name: &str) -> Option<ReplicaId> {
         let cluster = self.cluster.read();
         if let Some((id, _)) = cluster.members().find(|(_, member)| member.name == name) {
             return Some(id);
@@ -69,7 +69,7 @@ impl Roster {
     }
 
     /// The Raft id of a linked replica. Its own word counts if it fits its name: this replica may not have applied its replacement yet.
-    pub fn id_in(&self, hello: &Hello) -> Option<ReplicaId> {
+    pub(crate) fn id_in(&self, hello: &Hello) -> Option<ReplicaId> {
         let Some(id) = hello.replica() else { return self.id_of(&hello.name) };
         let fits = match self.cluster.read().member(id) {
             Some(member) => member.name == hello.name,

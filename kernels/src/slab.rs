@@ -30,7 +30,7 @@ use millrace_simd::piece::Piece;
 /// Most cells of one slab.
 pub const SLAB_CELLS_MAX: usize = 1 << 31;
 /// Most bytes of one slab.
-pub const SLAB_BYTES_MAX: usize = 1 << 42;
+pub(crate) const SLAB_BYTES_MAX: usize = 1 << 42;
 /// Every cell begins on such a boundary: a cache line, and the widest vector.
 pub const CELL_ALIGN: usize = 64;
 

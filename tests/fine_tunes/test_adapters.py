@@ -157,20 +157,28 @@ class Adapters(ClusterTest):
             self.assertEqual(self.copies(), 2)
             self.assertEqual(self.unload("policy"), 200)
 
-    def test_a_load_fails_if_no_node_can_read_the_adapter(self):
-        # The path names another directory in each process, as a volume does that only coordinators mount.
+    def start_apart(self, node_flags):
+        """Returns a path that names an adapter only in the coordinator, as a volume does that the nodes do not mount."""
         shutil.copytree(DATA / "lora/plain", self.base / "adapter")
         self.cluster.cwd = self.base
         self.cluster.start_coordinators(1, serving(self.base), ALLOWED)
         self.cluster.cwd = self.tuned
-        self.cluster.start_node("decode-1", f"{serving(self.base)} {NODE} --lora-cache-size=1KB")
+        self.cluster.start_node("decode-1", f"{serving(self.base)} {NODE} {node_flags}", self.own_folders("decode-1"))
         self.cluster.wait_until_ready()
+        return "/proc/self/cwd/adapter"
 
-        status, text = self.load("/proc/self/cwd/adapter")
-        self.assertEqual((status, "no node can read" in text), (400, True), text)
-        self.assertEqual(self.cluster.query("lora list")["adapters"], [])
+    def test_after_a_load_a_node_that_cannot_read_the_directory_has_the_coordinators_copy(self):
+        self.assertEqual(self.load(self.start_apart(""))[0], 200)
+        shutil.rmtree(self.base / "adapter")
+        self.assertEqual(self.copies(), 1)
+        self.assertNotEqual(self.tokens("policy"), self.tokens())
 
-        added = self.cluster.query(f"lora add policy {self.base}/adapter")
+    def test_a_load_fails_if_no_node_can_read_or_copy_the_adapter(self):
+        status, text = self.load(self.start_apart("--lora-cache-size=1KB"))
+        self.assertEqual((status, "no node can read or copy" in text), (400, True), text)
+        self.assertEqual(self.cluster.query("lora list")["adapters"][0]["missing_on"], ["decode-1"])
+
+        added = self.cluster.query(f"lora add policy {self.base}/adapter --replace")
         self.assertRegex(added["warning"], "decode-1 keeps no copy.*--lora-cache-size")
         self.assertNotEqual(self.tokens("policy"), self.tokens())
 

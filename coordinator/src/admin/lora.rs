@@ -49,7 +49,7 @@ impl Admin {
         let visible = all.filter(|(each, _)| tenant.is_none() || each.tenant.is_none() || each.tenant.as_deref() == tenant);
         let shown = visible.map(|(each, origin)| {
             let loaded = details.iter().filter(|(_, details)| details.cached_adapters.contains(&each.adapter.digest));
-            let lacking = details.iter().filter(|(_, details)| details.missing_adapters.contains(&each.adapter.digest));
+            let lacking = details.iter().filter(|(_, details)| lacks(details, &each.adapter));
             adapters::Adapter {
                 origin: Some(origin),
                 loaded_on: Some(loaded.map(|(name, _)| (*name).clone()).collect()),
@@ -94,35 +94,17 @@ impl Admin {
             return Err(Error::conflict(format!("--lora-modules names another adapter {:?}; --replace hides it", adapter.name)));
         }
 
-        let copies = self.copy_adapter(&model, &adapter).await;
-        let mut warnings: Vec<String> = warning.into_iter().chain(copies.warning()).collect();
-        for warning in &warnings {
-            tracing::warn!("{warning}");
-        }
-        if copies.is_unreadable() {
-            let cure = "the nodes must see it at the same path, and the coordinator's log has their reason";
-            return Err(Error::usage(format!("no node can read the adapter at {}; {cure}", adapter.source)));
-        }
-
-        let registered = RegisteredAdapter::new(tenant, model, adapter.clone());
+        // A node that cannot read the directory asks for this copy as soon as the entry commits. After a refusal it is swept.
+        self.copy_here(&adapter).await;
+        let registered = RegisteredAdapter::new(tenant, model.clone(), adapter.clone());
         let mut shown = adapter_view(&registered);
         let change = if replace { AdapterChange::Replace(registered) } else { AdapterChange::Add(registered) };
-        match self.change_adapters(change).await {
-            Ok(()) => self.confirm_copies(&copies, &adapter).await,
-            // After any other error the entry may still be committed.
-            Err(refusal) if refusal.kind == ErrorKind::Conflict => {
-                self.discard_copies(&copies, &adapter);
-                return Err(refusal);
-            }
-            Err(unknown) => return Err(unknown),
-        }
+        self.change_adapters(change).await?;
 
-        let applied = self.proposer.cluster.read().applied();
-        if let Err(reason) = self.own_copies.keep(&adapter, applied).await {
-            let warning = format!("{} keeps no copy of the adapter, so its directory must stay", self.config.flags.name);
-            tracing::warn!(reason, "{warning}");
-            warnings.push(format!("{warning}; its log has the reason"));
-        }
+        let mut warnings = Vec::from_iter(warning.inspect(|warning| tracing::warn!("{warning}")));
+        // Another change of the adapters may have swept the first copy.
+        warnings.extend(self.copy_here(&adapter).await);
+        warnings.extend(self.await_copies(&model, &adapter).await?);
         if !warnings.is_empty() {
             shown.warning = Some(warnings.join("; "));
         }
@@ -177,7 +159,7 @@ impl Admin {
     pub(super) fn missing_adapters(&self, details: &NodeDetails) -> Vec<String> {
         // The caller may hold the lock.
         let cluster = self.proposer.cluster.read_recursive();
-        let missing = cluster.adapters().iter().filter(|each| details.missing_adapters.contains(&each.adapter.digest));
+        let missing = cluster.adapters().iter().filter(|each| lacks(details, &each.adapter));
         missing.map(|each| each.adapter.name.clone()).collect()
     }
 
@@ -185,6 +167,11 @@ impl Admin {
         let unknown = tenant.filter(|tenant| self.proposer.cluster.read().tenant(tenant).is_none());
         unknown.map_or(Ok(()), |tenant| Err(Error::not_found(format!("tenant {tenant:?}"))))
     }
+}
+
+/// Whether a node has found the files of an adapter nowhere.
+fn lacks(details: &NodeDetails, adapter: &Adapter) -> bool {
+    details.adapter_copies.as_ref().is_some_and(|report| report.missing().any(|digest| digest == adapter.digest))
 }
 
 fn adapter_view(RegisteredAdapter { tenant, model, adapter, .. }: &RegisteredAdapter) -> adapters::Adapter {

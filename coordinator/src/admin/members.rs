@@ -19,7 +19,7 @@ use crate::propose::COMMIT_WAIT_MAX;
 use millrace_log::{Change, ChangeError, ProposeError, RaftStatus, Role};
 
 /// Time that a change may take, the hand-over of leadership before it included.
-pub const CHANGE_WAIT_MAX: Duration = Duration::from_secs(6);
+pub(crate) const CHANGE_WAIT_MAX: Duration = Duration::from_secs(6);
 /// Time that the leader has to answer a question that was passed on: longer than a change may take there.
 const PASSED_ON_WAIT_MAX: Duration = Duration::from_secs(8);
 /// Pause before something is tried again that is about to be possible.

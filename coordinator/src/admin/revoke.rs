@@ -15,7 +15,7 @@ impl Admin {
     /// `role` is needed for a node that is not listed any more. `unconfirmed` names the replicas that do not report the revocation.
     pub(super) async fn revoke(&self, name: &str, role: Option<&str>) -> Result<NodeChanged, Error> {
         self.freshen().await?;
-        let holder = millrace_net::pki::certified_name(name);
+        let holder = millrace_types::rank_name::certified_name(name);
         if holder != name {
             return Err(Error::conflict(format!("{name} has the certificate of {holder}; revoke that")));
         }

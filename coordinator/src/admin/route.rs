@@ -20,7 +20,7 @@ use super::prompts::Request;
 use millrace_control::decisions::{Entry, Filter};
 
 /// Decisions that one answer may hold.
-pub const DECISIONS_LISTED_MAX: usize = 1000;
+pub(crate) const DECISIONS_LISTED_MAX: usize = 1000;
 /// Decisions when a query names no limit.
 const DECISIONS_LISTED: usize = 20;
 

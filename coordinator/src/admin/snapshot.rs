@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use super::{Admin, encode};
 
 /// Saves at a time; one more is refused, because each keeps a whole state in memory.
-pub const SAVES_MAX: usize = 2;
+pub(crate) const SAVES_MAX: usize = 2;
 /// Bytes of the state in one answer, which says them in hexadecimal.
 pub const PIECE_BYTES_MAX: usize = 1 << 20;
 /// A save that nobody asks about for so long is forgotten.

@@ -18,7 +18,7 @@ const IDLE_TENANTS_MAX: usize = 1024;
 /// Marks the refusal of a tenant that runs as many requests as it may.
 const RUN_ALREADY: &str = " run already; the limit is ";
 
-pub struct Limiter {
+pub(crate) struct Limiter {
     tenants: Mutex<HashMap<TenantId, Allowance>>,
     started: Instant,
 }

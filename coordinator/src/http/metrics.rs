@@ -246,7 +246,7 @@ impl Metrics {
 
     /// [`Self::text`], and vLLM's metrics for each model as if its nodes were one server. This is for the API port, where endpoint
     /// pickers look. The health port leaves them out, or a sum over all processes would count the nodes twice.
-    pub fn text_with_vllm(&self) -> Result<String, String> {
+    pub(crate) fn text_with_vllm(&self) -> Result<String, String> {
         let vllm = self.app.upgrade().map(|app| vllm(&app)).transpose().map_err(|error| error.to_string())?;
         Ok(self.text()? + &vllm.unwrap_or_default())
     }
@@ -263,7 +263,7 @@ impl Metrics {
     }
 
     /// A request of a tenant that was refused before its model was known. [`Self::refused`] counts it among all.
-    pub fn tenant_refused(&self, tenant: &TenantId, code: &'static str) {
+    pub(crate) fn tenant_refused(&self, tenant: &TenantId, code: &'static str) {
         usage::add(&self.account(tenant).requests, code, 1);
     }
 
@@ -273,7 +273,7 @@ impl Metrics {
         }
     }
 
-    pub fn response_stored(&self, outcome: &'static str) {
+    pub(crate) fn response_stored(&self, outcome: &'static str) {
         self.responses_stored.add(1, &[KeyValue::new("outcome", outcome)]);
     }
 
@@ -607,7 +607,7 @@ pub struct TenantMeter {
 
 impl TenantMeter {
     /// The same for a route that generates no text.
-    pub fn for_operation(mut self, name: &'static str) -> Self {
+    pub(crate) fn for_operation(mut self, name: &'static str) -> Self {
         self.gen_ai[0] = KeyValue::new("gen_ai.operation.name", name);
         self
     }

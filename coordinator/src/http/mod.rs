@@ -86,7 +86,7 @@ use crate::tenant::Client;
 use crate::ui::Ui;
 
 /// A client's own objective for the time to the first token, milliseconds: 429 when it is predicted to be missed.
-pub const TTFT_HEADER: &str = "x-millrace-ttft-ms";
+pub(crate) const TTFT_HEADER: &str = "x-millrace-ttft-ms";
 /// The request's id, which an error has nowhere else. OpenAI's clients show it, and proxies log it.
 const ID_HEADER: &str = "x-request-id";
 /// The engine time of a response, in microseconds. A stream states it in a field of an event instead.

@@ -71,7 +71,7 @@ pub struct Count {
 }
 
 /// For the `created` field.
-pub fn unix_seconds() -> u64 {
+pub(crate) fn unix_seconds() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 

@@ -48,10 +48,6 @@ impl Links {
                         served.links.admin.probed(&served.link.peer().name, report);
                         continue;
                     }
-                    Some(Frame::AdapterCopied(order, outcome)) => {
-                        served.links.admin.adapter_copied(&served.link.peer().name, order, outcome);
-                        continue;
-                    }
                     Some(frame) => LinkInput::Frame(frame),
                     None => break,
                 },

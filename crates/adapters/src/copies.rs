@@ -16,7 +16,7 @@ use bytesize::ByteSize;
 use data_encoding::HEXLOWER;
 use etcetera::base_strategy::{BaseStrategy, Xdg};
 use millrace_checkpoint::lora::LoraAdapter;
-use millrace_types::message::{Adapter, AdapterCopy, AdapterDigest};
+use millrace_types::message::{Adapter, AdapterDigest};
 use parking_lot::Mutex;
 
 /// The files that a copy may have, by their number in [`Frame::AdapterRead`](millrace_types::message::Frame::AdapterRead).
@@ -50,6 +50,17 @@ enum Limit {
     /// The free space of a coordinator's `--dir`, less [`LOG_RESERVE`].
     #[default]
     FreeSpace,
+}
+
+/// What became of an attempt to copy an adapter's directory. The reasons are for operators, and may contain paths.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AdapterCopy {
+    /// The process no longer needs the directory.
+    Kept,
+    /// It can read the directory, but has no place for a copy.
+    NotKept(String),
+    /// It cannot read the directory, or found other files in it.
+    Unreadable(String),
 }
 
 /// A copy that is being written. It is deleted when it is dropped.

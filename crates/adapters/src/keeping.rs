@@ -10,13 +10,13 @@ use millrace_net::dial::Dialer;
 use millrace_net::endpoint::Endpoint;
 use millrace_net::link::{Link, LinkReceiver};
 use millrace_types::ids::{Epoch, Time};
-use millrace_types::message::{Adapter, AdapterCopy, AdapterDigest, AdapterList, Frame, Hello, Role, WeightsSource};
+use millrace_types::message::{AdapterDigest, AdapterList, CopyReport, Frame, Hello, LinkPurpose, Role, WeightsSource};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::copies::{Copies, FILES};
+use super::copies::{AdapterCopy, Copies, FILES};
 
 /// How often an idle process looks for fetches that are due again.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -45,49 +45,42 @@ impl Keeping {
         self.keeper.lock().check_ready()
     }
 
-    /// See [`Keeper::missing`].
-    pub fn missing(&self) -> Vec<AdapterDigest> {
-        self.keeper.lock().missing()
+    /// See [`Keeper::report`].
+    pub fn report(&self) -> CopyReport {
+        self.keeper.lock().report()
     }
 
-    /// Sets the adapters that need a copy, and the nodes that may have them.
-    pub fn take_list(&self, list: AdapterList) {
-        self.keeper.lock().on_list(self.now(), list);
+    /// Begins to make and delete the copies that a list asks for. Returns the adapters that are gone.
+    pub fn take_list(&self, list: AdapterList) -> Vec<AdapterDigest> {
+        let index = list.index;
+        let removed = self.keeper.lock().on_list(self.now(), list);
         self.listed.notify_one();
+
+        if !removed.is_empty() {
+            let (copies, removed) = (self.copies.clone(), removed.clone());
+            spawn_blocking(move || copies.remove(&removed, index));
+        }
+        removed
     }
 
-    /// Handles a coordinator's frame about copies. Returns the frame that the node's state machine gets, if any.
-    pub fn take_frame(&self, frame: Frame, link: &Link) -> Option<Frame> {
-        match frame {
-            Frame::AdapterList(list) => {
-                self.coordinators.lock().insert(link.peer().name.clone(), link.clone());
-                self.take_list(list);
-            }
-            Frame::CopyAdapter(order, adapter, index) => self.copy(order, adapter, index, link.clone()),
-            Frame::AdaptersRemoved(digests, index) => return Some(self.remove(digests, index)),
-            other => return Some(other),
-        }
-        None
+    /// Adds a coordinator to the processes that are asked for a missing copy.
+    pub fn note_coordinator(&self, link: &Link) {
+        self.coordinators.lock().insert(link.peer().name.clone(), link.clone());
     }
 
     /// Answers another process until it closes the link.
     pub async fn serve(&self, link: Link, mut receiver: LinkReceiver) {
         while let Some(Frame::AdapterRead(digest, file, offset)) = receiver.receive().await {
-            self.answer(&link, digest, file, offset).await;
+            let copies = self.copies.clone();
+            match blocking(move || Ok(copies.read(digest, file, offset)?)).await {
+                // A link that takes no more frames ends by itself.
+                Ok(piece) => drop(link.send_frame(&Frame::AdapterPiece(piece))),
+                Err(error) => link.close(&format!("reading the copy: {error:#}")),
+            }
         }
     }
 
-    /// Answers one [`Frame::AdapterRead`].
-    pub async fn answer(&self, link: &Link, digest: AdapterDigest, file: u8, offset: u64) {
-        let copies = self.copies.clone();
-        match blocking(move || Ok(copies.read(digest, file, offset)?)).await {
-            // A link that takes no more frames ends by itself.
-            Ok(piece) => drop(link.send_frame(&Frame::AdapterPiece(piece))),
-            Err(error) => link.close(&format!("reading the copy: {error:#}")),
-        }
-    }
-
-    /// Runs the next fetch, or waits a moment if none is due. Returns the adapter that has a copy now, if any.
+    /// Runs the next fetch, or else waits a moment or for a list. Returns the adapter that has a copy now, if any.
     pub async fn fetch_next(&self, endpoint: &Endpoint, hello: &Hello) -> Option<AdapterDigest> {
         let Some(fetch) = self.keeper.lock().next_fetch(self.now()) else {
             let _ = timeout(POLL_INTERVAL, self.listed.notified()).await;
@@ -119,24 +112,11 @@ impl Keeping {
         Time(self.began.elapsed().as_micros() as u64)
     }
 
-    fn copy(&self, order: u64, adapter: Adapter, wanted_at: u64, coordinator: Link) {
-        let copies = self.copies.clone();
-        spawn_blocking(move || coordinator.send_frame(&Frame::AdapterCopied(order, copies.keep(&adapter, wanted_at))).is_ok());
-    }
-
-    /// Returns the frame by which the node drops the KV of these adapters.
-    fn remove(&self, mut digests: Vec<AdapterDigest>, removed_at: u64) -> Frame {
-        digests.retain(|digest| self.keeper.lock().on_removed(digest, removed_at));
-        let (copies, removed) = (self.copies.clone(), digests.clone());
-        spawn_blocking(move || copies.remove(&removed, removed_at));
-        Frame::AdaptersRemoved(digests, removed_at)
-    }
-
     async fn fetch(&self, fetch: &Fetch, endpoint: &Endpoint, hello: &Hello) -> Fetched {
         let (copies, own) = (self.copies.clone(), fetch.clone());
         match blocking(move || Ok(copies.keep(&own.adapter, own.wanted_at))).await {
             Ok(AdapterCopy::Kept) => return Fetched::Kept,
-            Ok(AdapterCopy::NotKept(_)) => return Fetched::Readable,
+            Ok(AdapterCopy::NotKept(reason)) => return Fetched::Readable(reason),
             Ok(AdapterCopy::Unreadable(_)) | Err(_) => {}
         }
 
@@ -158,11 +138,7 @@ impl Keeping {
     /// Returns false if the peer has no copy.
     async fn fetch_from(&self, peer: &WeightsSource, fetch: &Fetch, endpoint: &Endpoint, hello: &Hello) -> Result<bool> {
         let address = peer.address.parse().map_err(|error| anyhow::anyhow!("its address: {error}"))?;
-        // A coordinator gives its copies on the link on which it answers about weights.
-        let hello = match peer.role {
-            Role::Coordinator => Hello::for_weights(hello.cluster.clone(), hello.name.clone(), hello.instance),
-            _ => hello.for_adapters(),
-        };
+        let hello = hello.for_purpose(LinkPurpose::Adapters);
         let (link, mut receiver) = Dialer::new(address, peer.role, Some(peer.name.clone())).dial(endpoint, &hello).await?;
         let received = self.receive(fetch, &link, &mut receiver).await;
         link.close("the adapter has been read");
@@ -176,8 +152,8 @@ impl Keeping {
             loop {
                 match timeout(PIECE_TIMEOUT, receiver.receive()).await.context("it does not answer")? {
                     Some(Frame::AdapterPiece(piece)) => return Ok(piece),
-                    // A coordinator begins with the first, and a node with the second, which only another node has read already.
-                    Some(Frame::WeightsReady | Frame::Lanes { .. }) => {}
+                    // A node begins with this frame, which only another node has read already.
+                    Some(Frame::Lanes { .. }) => {}
                     Some(_) => bail!("it sent another frame"),
                     None => bail!("{}", link.closed().await),
                 }

@@ -7,5 +7,5 @@ mod copies;
 pub mod keeper;
 mod keeping;
 
-pub use copies::Copies;
+pub use copies::{AdapterCopy, Copies};
 pub use keeping::Keeping;

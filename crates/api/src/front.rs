@@ -36,7 +36,7 @@ pub const NO_EVENT: &str = ":";
 /// The comment line before the events that end a stream, well or with an error. Nothing is resumed after them.
 pub const OVER: &str = ": over";
 /// Tokens of all choices that a front keeps of one answer; an answer that grows longer cannot be resumed.
-pub const KEPT_TOKENS_MAX: usize = 1 << 17;
+pub(crate) const KEPT_TOKENS_MAX: usize = 1 << 17;
 /// Bytes of what a front hands over, as JSON: [`KEPT_TOKENS_MAX`] numbers of ten digits, with room.
 pub(crate) const RESUME_BYTES_MAX: usize = 2 << 20;
 

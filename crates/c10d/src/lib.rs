@@ -19,7 +19,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use tch::Tensor;
 
 /// Sends that a group may have under way. One more waits for the oldest.
-pub const SENDS_MAX: usize = 16;
+pub(crate) const SENDS_MAX: usize = 16;
 
 type Handle = *mut c_void;
 type TensorPtr = *const c_void;

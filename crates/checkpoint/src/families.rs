@@ -71,7 +71,7 @@ macro_rules! families {
 
         impl Architecture {
             /// Every one that is served.
-            pub const SUPPORTED: &[Self] = &[$($(#[$only])? Self::$variant,)*];
+            pub(crate) const SUPPORTED: &[Self] = &[$($(#[$only])? Self::$variant,)*];
 
             #[cfg(test)]
             const MODELS: &[&str] = &[$($models,)*];

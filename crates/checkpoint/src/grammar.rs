@@ -11,7 +11,7 @@ use crate::TextCodec;
 use llguidance::ParserFactory;
 use llguidance::api::TopLevelGrammar;
 use llguidance::toktrie::{TokEnv, TokRxInfo, TokTrie, TokenizerEnv};
-use millrace_host::{SHORTAGE_PREFIX, check_margin};
+use millrace_host::{Shortage, check_margin};
 use serde_json::Value;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -42,15 +42,35 @@ const MESSAGE_BYTES_MAX: usize = 600;
 
 /// Why a grammar was refused, or cannot go on.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct GrammarError(String);
+pub enum GrammarError {
+    /// The grammar is wrong or too expensive.
+    #[error("{0}")]
+    Refused(String),
+    /// The process lacks memory at the moment.
+    #[error("{0}")]
+    Shortage(String),
+}
+
+impl From<Shortage> for GrammarError {
+    fn from(shortage: Shortage) -> Self {
+        Self::Shortage(shortage.to_string())
+    }
+}
 
 impl GrammarError {
+    /// Whether the same grammar may work later.
+    #[must_use]
+    pub const fn is_shortage(&self) -> bool {
+        matches!(self, Self::Shortage(_))
+    }
+
     fn new(error: impl std::fmt::Display) -> Self {
         let text = error.to_string();
         // llguidance asserts this limit.
         if text.contains("grammar.symbols.len()") || text.contains("CSymIdx out of range") {
-            return Self("the grammar has over 65524 symbols, which is the limit; an optional property takes about 7".into());
+            return Self::Refused(
+                "the grammar has over 65524 symbols, which is the limit; an optional property takes about 7".into(),
+            );
         }
         // After the cause come a backtrace, the parser's state, or numbered lines of the grammar.
         let is_extra = |line: &str| {
@@ -61,7 +81,7 @@ impl GrammarError {
         let text = &text[text.find("failed to compile JSON schema").unwrap_or(0)..];
         let is_work_limit = ["Too many items", "Current row has", "too many expressions", "too many states"];
         let cause = if is_work_limit.iter().any(|words| text.contains(words)) { "the grammar is too expensive: " } else { "" };
-        Self(cause.to_owned() + text[..text.floor_char_boundary(MESSAGE_BYTES_MAX - cause.len())].trim_end())
+        Self::Refused(cause.to_owned() + text[..text.floor_char_boundary(MESSAGE_BYTES_MAX - cause.len())].trim_end())
     }
 }
 
@@ -88,9 +108,9 @@ impl Grammars {
     /// call builds the token trie, and a grammar that is not cached takes milliseconds.
     pub fn compile(&self, lark: &str) -> Result<Matcher, GrammarError> {
         if lark.len() > GRAMMAR_BYTES_MAX {
-            return Err(GrammarError(format!("the grammar has {} bytes, the limit is {GRAMMAR_BYTES_MAX}", lark.len())));
+            return Err(GrammarError::Refused(format!("the grammar has {} bytes, the limit is {GRAMMAR_BYTES_MAX}", lark.len())));
         }
-        check_margin().map_err(GrammarError::new)?;
+        check_margin()?;
         let inner = match self.0.cached(lark) {
             Some(inner) => inner,
             None => self.0.compile_and_cache(lark)?,
@@ -144,7 +164,7 @@ impl Shared {
             let thread = std::thread::Builder::new().name("grammar".into()).stack_size(stack_bytes);
             let thread = thread.spawn_scoped(scope, || start(factory, lark));
             let thread =
-                thread.map_err(|error| GrammarError::new(format!("{SHORTAGE_PREFIX} for the compiler's stack: {error}")))?;
+                thread.map_err(|error| GrammarError::Shortage(format!("not enough memory for the compiler's stack: {error}")))?;
             thread.join().map_err(|_| GrammarError::new("the grammar compiler failed"))?
         })?;
         let copy = matcher.deep_clone();
@@ -210,7 +230,7 @@ fn check_schemas(lark: &str) -> Result<(), GrammarError> {
     let schemas = starts.filter(|rest| rest.starts_with('{'));
     let schemas = schemas.filter_map(|rest| serde_json::Deserializer::from_str(rest).into_iter::<Value>().next()?.ok());
     if schemas.map(|schema| properties(&schema).pow(2)).sum::<usize>() > SCHEMA_PROPERTIES_MAX.pow(2) {
-        return Err(GrammarError(format!(
+        return Err(GrammarError::Refused(format!(
             "too many properties: one JSON schema may have {SCHEMA_PROPERTIES_MAX}, and several fewer each"
         )));
     }
@@ -280,7 +300,7 @@ impl Matcher {
         self.read_captures();
         // The lexer has built states, of which the matchers of all sequences together may have more than fit.
         if self.inner.last_step_stats().is_ok_and(|stats| stats.lexer_cost > 0) {
-            check_margin().map_err(GrammarError::new)?;
+            check_margin()?;
         }
         if self.ended {
             allowed.set_all(false);
@@ -329,7 +349,7 @@ impl Matcher {
             self.ended = true;
             Ok(())
         } else if is_end || self.ended {
-            Err(GrammarError(format!("the grammar does not allow token {token} here")))
+            Err(GrammarError::Refused(format!("the grammar does not allow token {token} here")))
         } else {
             self.inner.consume_token(token).map_err(GrammarError::new)
         }

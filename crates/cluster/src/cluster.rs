@@ -53,7 +53,7 @@ use crate::holders::Holders;
 pub const LEASE_US: u64 = 6_000_000;
 /// Log time that one renewal entry may add, microseconds: a leader that was stopped for a minute must hear the nodes again
 /// before it can expire them.
-pub const RENEW_STEP_MAX_US: u64 = LEASE_US / 3;
+pub(crate) const RENEW_STEP_MAX_US: u64 = LEASE_US / 3;
 /// The default of `route.tie_percent`. Plans whose cost exceeds the best by at most this share of its TTFT are equally good. The seed
 /// picks one of them, so that gateways which know the same do not all send to the same node.
 pub const TIE_PERCENT: u64 = 3;

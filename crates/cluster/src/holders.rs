@@ -92,7 +92,7 @@ impl Default for Holders {
 impl Holders {
     /// An empty index that takes `locations_max` locations. Replicas of one cluster must agree about it.
     #[must_use]
-    pub fn with_max(locations_max: usize) -> Self {
+    pub(crate) fn with_max(locations_max: usize) -> Self {
         let empty = Arc::new(Shard::default()); // shared until something is stored
         let shards = vec![empty; SHARDS];
         let (incarnations, nodes) = (Incarnations::default(), BTreeMap::new());
@@ -117,7 +117,7 @@ impl Holders {
     }
 
     /// Forgets `node` and every location of it, at once for every reader; memory comes back with the next sweeps.
-    pub fn drop_node(&mut self, node: NodeId) {
+    pub(crate) fn drop_node(&mut self, node: NodeId) {
         if let Some(gone) = self.nodes.remove(&node) {
             self.drift.repaired = self.drift.repaired.saturating_add(gone.drifted.into());
             self.locations -= gone.blocks as usize;

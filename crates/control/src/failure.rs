@@ -1,7 +1,5 @@
 //! Why a request failed, where its [`FailureKind`] does not say enough. The API chooses its error code by both.
 
-use millrace_host::SHORTAGE_PREFIX;
-
 use crate::types::FailureKind;
 
 /// A cause within one [`FailureKind`].
@@ -22,11 +20,6 @@ pub enum FailureReason {
 }
 
 impl FailureReason {
-    /// The reason for a node's rejection of a request. An engine reports its errors as text, so a shortage is known only by its words.
-    pub(crate) fn of_rejection(detail: &str) -> Option<Self> {
-        detail.contains(SHORTAGE_PREFIX).then_some(Self::MemoryShortage)
-    }
-
     /// The kind of a failure with this reason.
     #[must_use]
     pub const fn kind(self) -> FailureKind {
@@ -47,17 +40,5 @@ impl FailureReason {
             Self::ImageMemory | Self::MemoryShortage => "",
         };
         [introduction, explanation].concat()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_shortage_is_found_behind_the_operation_that_failed() {
-        let detail = format!("structured output: {SHORTAGE_PREFIX} for the compiler's stack");
-        assert_eq!(FailureReason::of_rejection(&detail), Some(FailureReason::MemoryShortage));
-        assert_eq!(FailureReason::of_rejection("the images do not fit the prompt"), None);
     }
 }

@@ -48,7 +48,7 @@ pub fn retried(now: Instant, request: &mut RequestState, placed: Result<(), NotP
 
 impl Gateway {
     /// Tells the request which of its nodes is lost, or that its tenant is, or that its turn in the queue has come.
-    pub fn look_after(&self, now: Instant, request: &mut RequestState) {
+    pub(crate) fn look_after(&self, now: Instant, request: &mut RequestState) {
         self.note_passed(now, request);
         if let Some(attempt) = request.awaited_report().filter(|attempt| self.is_lost(now, attempt, &attempt.prefill)) {
             return request.lost(now, attempt.prefill.node);

@@ -19,11 +19,11 @@ use parking_lot::RwLock;
 /// A node that was not heard from for longer gets no new work.
 pub const FRESH: Duration = Duration::from_secs(1);
 /// A node that was not heard from for longer has lost its attempts.
-pub const SILENT_MAX: Duration = Duration::from_secs(5);
+pub(crate) const SILENT_MAX: Duration = Duration::from_secs(5);
 /// Processes under one name that this replica remembers; the longest silent one is forgotten.
 pub(crate) const INSTANCES_MAX: usize = 4;
 /// How long it is remembered that a process has joined again.
-pub const REJOIN_WINDOW: Duration = Duration::from_secs(60);
+pub(crate) const REJOIN_WINDOW: Duration = Duration::from_secs(60);
 /// A process that is gone is forgotten after this time.
 pub(crate) const FORGET_AFTER: Duration = Duration::from_secs(600);
 

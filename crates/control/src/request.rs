@@ -545,7 +545,8 @@ impl RequestState {
         self.holders.peer_failures += u16::from(matches!(kind, FailKind::PeerLost | FailKind::FetchFailed));
         match kind {
             FailKind::Deadline => self.fail(FailureKind::Deadline, detail),
-            FailKind::BadTicket => self.fail_for(FailureKind::Rejected, FailureReason::of_rejection(&detail), detail),
+            FailKind::BadTicket => self.fail(FailureKind::Rejected, detail),
+            FailKind::MemoryShortage => self.refuse(FailureReason::MemoryShortage, &detail),
             FailKind::NoRoom => {
                 self.interrupt_trial();
                 self.last_served = now;

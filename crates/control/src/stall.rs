@@ -35,7 +35,7 @@ impl Stalls {
     }
 
     /// A clock that stops [`GAP_MAX`] after a tick, until the next one.
-    pub fn running_time(&self, now: Instant) -> Instant {
+    pub(crate) fn running_time(&self, now: Instant) -> Instant {
         self.last_tick.map_or(now, |tick| now.min(tick + GAP_MAX)) - self.stalled
     }
 

@@ -15,4 +15,4 @@ pub use allocator::{fit_allocator_to_limits, keep_request_buffers};
 pub use budget::{Budget, Hold, Reservation};
 pub use fair_cache::FairCache;
 pub use limit::SetAside;
-pub use limit::{Limit, SHORTAGE_PREFIX, Shortage, check, check_margin};
+pub use limit::{Limit, Shortage, check, check_margin};

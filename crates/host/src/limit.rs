@@ -17,8 +17,6 @@ const MARGIN_BYTES: u64 = 32 * MIB;
 const UNCHECKED_BYTES_MAX: u64 = 16 * MIB;
 /// Calls of [`check_margin`] share a measurement for this long.
 const MARGIN_AGE_MAX: Duration = Duration::from_millis(5);
-/// Begins the text of every [`Shortage`].
-pub const SHORTAGE_PREFIX: &str = "not enough memory";
 
 /// The sum of all [`SetAside`]s.
 static SET_ASIDE_BYTES: AtomicU64 = AtomicU64::new(0);
@@ -187,10 +185,10 @@ impl fmt::Display for Shortage {
         let (Limit { name, bytes, free_bytes }, needed) = (self.limit, ByteSize(self.needed_bytes));
         let (limit, free) = (ByteSize(bytes), ByteSize(free_bytes));
         if self.needed_bytes == 0 {
-            return write!(f, "{SHORTAGE_PREFIX}: {name} of {limit} is reached");
+            return write!(f, "not enough memory: {name} of {limit} is reached");
         }
         let when = if self.is_final { "at most" } else { "beside other requests only" };
-        write!(f, "{SHORTAGE_PREFIX}: it needs {needed}, and {name} of {limit} leaves it {when} {free}")
+        write!(f, "not enough memory: it needs {needed}, and {name} of {limit} leaves it {when} {free}")
     }
 }
 

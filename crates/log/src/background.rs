@@ -81,7 +81,7 @@ impl<S: Send + 'static> Background<S> {
 
 impl<M: StateMachine> Driver<M> {
     /// Begins a compaction when the log has grown and nothing is in the way.
-    pub fn compact_if_due(&mut self) {
+    pub(crate) fn compact_if_due(&mut self) {
         let waits = self.background.busy || self.room.full || self.background.not_before.is_some_and(|then| self.now < then);
         let store = self.node.store();
         if waits || !store.wants_snapshot(self.applied, &self.config.log) {
@@ -98,7 +98,7 @@ impl<M: StateMachine> Driver<M> {
     }
 
     /// Takes up what other threads have done.
-    pub fn collect_done(&mut self) -> Result<(), Stop> {
+    pub(crate) fn collect_done(&mut self) -> Result<(), Stop> {
         while let Ok(done) = self.background.done.try_recv() {
             match done {
                 Done::Saved { meta, file, result } => self.saved(&meta, &file, result)?,

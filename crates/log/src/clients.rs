@@ -70,7 +70,7 @@ impl Clients {
     }
 
     /// The context of the next entry or read, and its sequence number.
-    pub fn next_context(&mut self) -> (u64, Vec<u8>) {
+    pub(crate) fn next_context(&mut self) -> (u64, Vec<u8>) {
         self.next_seq += 1;
         let mut context = Vec::with_capacity(CONTEXT_BYTES);
         for value in [self.id, self.incarnation, self.next_seq] {
@@ -87,7 +87,7 @@ impl Clients {
     }
 
     /// Lets a proposal wait for the entry whose context has this number.
-    pub fn wait_for_commit(&mut self, seq: u64, reply: Reply<Vec<u8>>) {
+    pub(crate) fn wait_for_commit(&mut self, seq: u64, reply: Reply<Vec<u8>>) {
         self.proposals.insert(seq, reply);
     }
 
@@ -104,13 +104,13 @@ impl Clients {
     }
 
     /// Leadership is gone: entries in flight may be committed by the next leader, or not.
-    pub fn lose_proposals(&mut self) {
+    pub(crate) fn lose_proposals(&mut self) {
         let lost = self.proposals.drain().map(|(_, reply)| Answer::Proposal(reply, Err(ProposeError::Lost)));
         self.answers.extend(lost);
     }
 
     /// A read that wants the next read index.
-    pub fn wait_for_read(&mut self, reply: Reply<u64>, until: Until) {
+    pub(crate) fn wait_for_read(&mut self, reply: Reply<u64>, until: Until) {
         self.fresh_reads.push((reply, until));
     }
 
@@ -126,13 +126,13 @@ impl Clients {
     }
 
     /// Refuses the reads that have not begun.
-    pub fn refuse_reads(&mut self, error: &ProposeError) {
+    pub(crate) fn refuse_reads(&mut self, error: &ProposeError) {
         let refused = self.fresh_reads.drain(..).map(|(reply, _)| Answer::Read(reply, Err(error.clone())));
         self.answers.extend(refused);
     }
 
     /// The quorum has confirmed a read: it may be answered once `index` is applied.
-    pub fn confirm_read(&mut self, context: &[u8], index: u64) {
+    pub(crate) fn confirm_read(&mut self, context: &[u8], index: u64) {
         let seq = self.own_seq(context);
         if let Some(batch) = self.reads.iter_mut().find(|batch| Some(batch.seq) == seq) {
             batch.index = Some(index);

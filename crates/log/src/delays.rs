@@ -26,12 +26,12 @@ pub(super) struct DelayLog {
 }
 
 impl DelayLog {
-    pub fn note_slow_sync(&mut self, now: Instant, took: Duration) {
+    pub(crate) fn note_slow_sync(&mut self, now: Instant, took: Duration) {
         self.expire(now);
         self.slow_syncs.push_back((now, took));
     }
 
-    pub fn note_election(&mut self, now: Instant) {
+    pub(crate) fn note_election(&mut self, now: Instant) {
         self.expire(now);
         self.elections.push_back(now);
     }

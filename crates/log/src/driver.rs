@@ -296,7 +296,7 @@ impl<M: StateMachine> Driver<M> {
     }
 
     /// Carries out whatever raft wants done.
-    pub fn handle_readies(&mut self) -> Result<(), Stop> {
+    pub(crate) fn handle_readies(&mut self) -> Result<(), Stop> {
         while self.syncing.is_none() && self.node.has_ready() && !self.halted() {
             let ready = self.node.ready();
             self.handle(ready)?;
@@ -309,7 +309,7 @@ impl<M: StateMachine> Driver<M> {
         self.config.tick * self.config.election_ticks as u32
     }
 
-    pub fn halted(&self) -> bool {
+    pub(crate) fn halted(&self) -> bool {
         self.shared.halted.load(Ordering::Acquire)
     }
 
@@ -521,7 +521,7 @@ impl<M: StateMachine> Driver<M> {
     }
 
     /// Without a command that it cannot read this replica would come to another state than the others: it must stop.
-    pub fn apply_command(&mut self, index: u64, command: &[u8]) -> Result<Vec<u8>, RaftFailure> {
+    pub(crate) fn apply_command(&mut self, index: u64, command: &[u8]) -> Result<Vec<u8>, RaftFailure> {
         self.machine.apply(index, command).map_err(|why| RaftFailure::Entry { index, why })
     }
 

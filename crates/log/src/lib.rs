@@ -72,7 +72,7 @@ pub const VOTERS_MAX: usize = 9;
 /// Most learners of one cluster; a further one is refused.
 pub const LEARNERS_MAX: usize = 16;
 /// Committed entries that a learner may lack and still become a voter: some milliseconds of a busy log.
-pub const CAUGHT_UP_ENTRIES_MAX: u64 = 256;
+pub(crate) const CAUGHT_UP_ENTRIES_MAX: u64 = 256;
 
 /// When the log is compacted into a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -108,7 +108,7 @@ impl<M: StateMachine> Driver<M> {
     }
 
     /// While the disk is full: gives leadership away, and looks whether there is room again.
-    pub fn watch_room(&mut self) -> Result<(), Stop> {
+    pub(crate) fn watch_room(&mut self) -> Result<(), Stop> {
         let looked = self.room.looked.is_some_and(|then| self.now.saturating_duration_since(then) < LOOK_INTERVAL);
         if !self.room.full || looked {
             return Ok(());
@@ -124,7 +124,7 @@ impl<M: StateMachine> Driver<M> {
     }
 
     /// Whether a peer's message would have to be persisted as more than a vote or a term, and the disk is full or hangs.
-    pub fn has_no_room_for(&self, message: &Message) -> bool {
+    pub(crate) fn has_no_room_for(&self, message: &Message) -> bool {
         (self.room.full || self.is_sync_hung()) && message.get_msg_type() == MessageType::MsgAppend && !message.entries.is_empty()
     }
 }

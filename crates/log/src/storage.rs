@@ -152,12 +152,12 @@ impl Store {
     }
 
     /// The work that makes durable what was written.
-    pub fn sync_job(&self) -> impl FnOnce() -> Result<(), DiskError> + Send + use<> {
+    pub(crate) fn sync_job(&self) -> impl FnOnce() -> Result<(), DiskError> + Send + use<> {
         self.wal.sync_job()
     }
 
     /// Notes a new commit index, which needs no write of its own.
-    pub fn note_commit(&mut self, commit: u64) {
+    pub(crate) fn note_commit(&mut self, commit: u64) {
         self.hard.commit = self.hard.commit.max(commit);
     }
 
@@ -177,7 +177,7 @@ impl Store {
     }
 
     /// Whether `applied` is far enough ahead of the last snapshot to take another.
-    pub fn wants_snapshot(&self, applied: u64, limits: &LogLimits) -> bool {
+    pub(crate) fn wants_snapshot(&self, applied: u64, limits: &LogLimits) -> bool {
         let behind = applied.saturating_sub(self.snapshot_index());
         let bytes_max = limits.bytes_max.min(self.growth_bytes_max());
         behind > 0 && (behind >= limits.entries_max || self.grown_bytes >= bytes_max || self.snapshot_wanted.get())
@@ -195,7 +195,7 @@ impl Store {
 
     /// Makes a finished file of `total` bytes the snapshot and drops the log before it, all but the `kept` newest entries.
     /// False: there is a newer one.
-    pub fn adopt_snapshot(&mut self, meta: &Meta, file: &Path, total: u64, kept: u64) -> Result<bool, DiskError> {
+    pub(crate) fn adopt_snapshot(&mut self, meta: &Meta, file: &Path, total: u64, kept: u64) -> Result<bool, DiskError> {
         let at = meta.at;
         if at.index <= self.snapshot_index() {
             disk::discard(self.disk.as_ref(), file);
@@ -222,7 +222,7 @@ impl Store {
 
     /// Begins a fresh segment of the log as it is now, and gives the work of writing it under a temporary name: not for the
     /// replica's thread, unless it is short. Until [`Store::finish_rotation`] the old segment goes on.
-    pub fn begin_rotation(&mut self) -> impl FnOnce() -> Result<Wal, DiskError> + Send + use<> {
+    pub(crate) fn begin_rotation(&mut self) -> impl FnOnce() -> Result<Wal, DiskError> + Send + use<> {
         let seq = self.next_seq;
         self.next_seq += 1;
         self.grown_bytes = 0;
@@ -234,7 +234,7 @@ impl Store {
 
     /// The fresh segment is written: it gets what was appended meanwhile, and takes over. One that came too late, because the whole
     /// log was replaced, is removed; after an error the old one stays.
-    pub fn finish_rotation(&mut self, fresh: Result<Wal, DiskError>) -> Result<(), DiskError> {
+    pub(crate) fn finish_rotation(&mut self, fresh: Result<Wal, DiskError>) -> Result<(), DiskError> {
         let (since, mut fresh) = (self.rotation.take(), fresh?);
         let Some(since) = since else { return fresh.remove() };
         if let Err(error) = since.iter().try_for_each(|record| fresh.write(record)) {

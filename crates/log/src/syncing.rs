@@ -61,7 +61,7 @@ pub(super) struct Syncing {
 
 impl<M: StateMachine> Driver<M> {
     /// Starts the sync of a `Ready` whose entries are written.
-    pub fn begin_sync(&mut self, mut ready: Ready) -> Result<(), Stop> {
+    pub(crate) fn begin_sync(&mut self, mut ready: Ready) -> Result<(), Stop> {
         let promises = ready.take_persisted_messages();
         let mut syncing = Syncing { ready: ready.number(), term: self.node.raft.term, began: self.now, promises, delayed: None };
         self.node.advance_append_async(ready);
@@ -76,7 +76,7 @@ impl<M: StateMachine> Driver<M> {
     }
 
     /// Takes the result of the running sync, if it has ended.
-    pub fn finish_sync(&mut self) -> Result<(), Stop> {
+    pub(crate) fn finish_sync(&mut self) -> Result<(), Stop> {
         let Some(syncing) = &mut self.syncing else { return Ok(()) };
         let result = match &self.syncer {
             Syncer::Thread { results, .. } => results.try_recv().ok(),
@@ -109,7 +109,7 @@ impl<M: StateMachine> Driver<M> {
     }
 
     /// Sends what need not wait for the running sync.
-    pub fn serve_during_sync(&mut self) {
+    pub(crate) fn serve_during_sync(&mut self) {
         let is_hung = self.is_sync_hung();
         #[cfg(any(test, millrace_planted))]
         if self.planted == crate::driver::Planted::HeartbeatsAwaitSync {

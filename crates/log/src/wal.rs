@@ -214,7 +214,7 @@ impl Wal {
     }
 
     /// [`Wal::sync`] for another thread. Nothing may be written until it has succeeded.
-    pub fn sync_job(&self) -> impl FnOnce() -> Result<(), DiskError> + Send + use<> {
+    pub(crate) fn sync_job(&self) -> impl FnOnce() -> Result<(), DiskError> + Send + use<> {
         let (file, path) = (self.file.clone(), self.path.clone());
         move || disk::sync(file.as_ref(), &path)
     }

@@ -38,7 +38,7 @@ impl ApiAddress {
     }
 
     /// Records whether the cluster in `dir` serves HTTPS.
-    pub fn record_tls(dir: &Path, certificate: Option<&Path>) -> Result<()> {
+    pub(crate) fn record_tls(dir: &Path, certificate: Option<&Path>) -> Result<()> {
         let path = dir.join(CERTIFICATE_PATH);
         let recorded = match certificate {
             Some(certificate) => fs::write(&path, std::path::absolute(certificate)?.as_os_str().as_encoded_bytes()),
@@ -49,7 +49,7 @@ impl ApiAddress {
     }
 
     /// The URL for a client on this machine.
-    pub fn local_url(&self) -> String {
+    pub(crate) fn local_url(&self) -> String {
         Self { address: browsable(self.address), ..self.clone() }.to_string()
     }
 
@@ -80,7 +80,7 @@ impl fmt::Display for ApiAddress {
 }
 
 /// A client for any URL. It trusts the system's CAs, unless the URL is that of a server on this machine.
-pub fn client_for(url: &str) -> Result<ClientBuilder> {
+pub(crate) fn client_for(url: &str) -> Result<ClientBuilder> {
     let Ok(url) = Url::parse(url) else { return Ok(Client::builder()) };
     match servers::all().iter().find(|server| server.api.is_https_at(&url)) {
         Some(server) => server.api.client(),
@@ -97,7 +97,7 @@ fn is_loopback(url: &Url) -> bool {
 }
 
 /// Only a visit over loopback needs no admin key.
-pub fn browsable(http: SocketAddr) -> SocketAddr {
+pub(crate) fn browsable(http: SocketAddr) -> SocketAddr {
     if http.ip().is_unspecified() { (Ipv4Addr::LOCALHOST, http.port()).into() } else { http }
 }
 

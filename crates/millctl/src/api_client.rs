@@ -14,7 +14,7 @@ use crate::local::{Endpoint, Secret};
 use crate::servers::{Access, LocalServer};
 
 /// The variable with the API key. OPENAI_API_KEY is never read, because it usually holds the key of another service.
-pub const KEY_VARIABLE: &str = "MILLRACE_API_KEY";
+pub(crate) const KEY_VARIABLE: &str = "MILLRACE_API_KEY";
 const DEFAULT_URL: &str = "http://localhost:8000";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest wait for the next bytes. A long prompt on a CPU takes minutes.
@@ -52,7 +52,7 @@ impl Server {
         Self::with_timeout(args, READ_TIMEOUT)
     }
 
-    pub fn with_timeout(args: &ApiArgs, read_timeout: Duration) -> Result<Self> {
+    pub(crate) fn with_timeout(args: &ApiArgs, read_timeout: Duration) -> Result<Self> {
         let dir = if args.url.is_none() { args.server.resolve(Access::Read)? } else { None };
         let local = dir.map(|dir| Endpoint::of(&dir)).transpose()?;
         let (url, client) = match (&args.url, &local) {
@@ -74,12 +74,12 @@ impl Server {
         Ok(list["data"].as_array().cloned().unwrap_or_default())
     }
 
-    pub async fn first_model(&self) -> Result<String> {
+    pub(crate) async fn first_model(&self) -> Result<String> {
         let models = self.models().await?;
         Ok(models.first().and_then(|model| model["id"].as_str()).context("the server lists no model")?.into())
     }
 
-    pub fn with_key(&self, request: RequestBuilder) -> RequestBuilder {
+    pub(crate) fn with_key(&self, request: RequestBuilder) -> RequestBuilder {
         self.key.iter().fold(request, RequestBuilder::bearer_auth)
     }
 

@@ -13,7 +13,7 @@ use millrace_net::endpoint::{CloseCode, Endpoint, EndpointConfig};
 use millrace_net::link::{Link, LinkError, LinkReceiver};
 use millrace_net::pki::{Identity, Leaf};
 use millrace_types::ids::{Epoch, NodeId};
-use millrace_types::message::{Frame, Hello};
+use millrace_types::message::{Frame, Hello, LinkPurpose};
 use serde::de::DeserializeOwned;
 
 use super::cluster_file::ClusterFile;
@@ -55,6 +55,7 @@ impl Asker {
             node: NodeId::default(),
             epoch: Epoch::default(),
             model: None,
+            purpose: LinkPurpose::Main,
         };
         let config = EndpointConfig { connect_timeout: CONNECT_WAIT_MAX, ..EndpointConfig::default() };
         let endpoint = Endpoint::bind(SocketAddr::new(source(&reach.doors), 0), identity, config)?;
@@ -227,6 +228,7 @@ mod tests {
                     node: NodeId(0),
                     epoch: Epoch(0),
                     model: None,
+                    purpose: LinkPurpose::Main,
                 };
                 let (link, mut receiver) = Link::accept(connection, &hello).await.unwrap();
                 let Some(Frame::Query { id, .. }) = receiver.receive().await else { panic!("a query") };

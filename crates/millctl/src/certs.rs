@@ -22,7 +22,7 @@ use super::output::{Shape, Wait};
 use super::table::{Column, Page, Tone, cell, column, text, wide};
 
 /// Days before its end at which a certificate should be renewed.
-pub const RENEW_DAYS: i64 = 30;
+pub(crate) const RENEW_DAYS: i64 = 30;
 /// Who has a certificate.
 const ROLES: [&str; 4] = ["coordinator", "prefill", "decode", "admin"];
 

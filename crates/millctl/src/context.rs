@@ -27,7 +27,7 @@ use super::servers::{self, Access};
 /// The version of the file's shape; another is refused.
 const VERSION: u32 = 1;
 /// The name that means the newest local cluster that runs.
-pub const LOCAL: &str = "local";
+pub(crate) const LOCAL: &str = "local";
 /// Contexts of one user; a further one is refused.
 const CONTEXTS_MAX: usize = 1024;
 
@@ -47,7 +47,7 @@ pub struct Which {
 
 // The same flags, for a command that must not guess among several servers.
 #[derive(Args, Clone, Debug)]
-pub struct WhichToChange {
+pub(crate) struct WhichToChange {
     #[command(flatten)]
     which: Which,
 }
@@ -205,7 +205,7 @@ fn config_file() -> Option<PathBuf> {
     millrace_files::dirs::config().map(|base| base.join("millrace/contexts.json"))
 }
 
-pub fn must_config_file() -> Result<PathBuf> {
+pub(crate) fn must_config_file() -> Result<PathBuf> {
     config_file().ok_or_else(|| Exit::Failed.hinted("there is no place for contexts", "set HOME or XDG_CONFIG_HOME"))
 }
 

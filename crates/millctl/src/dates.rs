@@ -7,7 +7,7 @@ use time::UtcDateTime;
 const DAY_S: i64 = 86_400;
 
 /// RFC 3339, such as `2026-11-22T01:02:03Z`.
-pub fn rfc3339(at: SystemTime) -> String {
+pub(crate) fn rfc3339(at: SystemTime) -> String {
     let at = UtcDateTime::from_unix_timestamp(seconds(at)).unwrap_or(UtcDateTime::MAX);
     format!("{}T{:02}:{:02}:{:02}Z", at.date(), at.hour(), at.minute(), at.second())
 }

@@ -86,7 +86,7 @@ impl DirLock {
         }
     }
 
-    pub const fn has_flock(&self) -> bool {
+    pub(crate) const fn has_flock(&self) -> bool {
         self.flock.is_some()
     }
 }
@@ -119,7 +119,7 @@ impl Holder {
 }
 
 /// Whether a process has ever locked `dir`.
-pub fn was_locked(dir: &Path) -> bool {
+pub(crate) fn was_locked(dir: &Path) -> bool {
     dir.join(LOCK).is_file()
 }
 
@@ -138,7 +138,7 @@ pub fn holder(dir: &Path) -> Option<Holder> {
 }
 
 /// The holder of `dir`, after waiting for its heartbeat if nothing else shows that it runs.
-pub fn confirmed_holder(dir: &Path) -> Option<Holder> {
+pub(crate) fn confirmed_holder(dir: &Path) -> Option<Holder> {
     let holder = holder(dir)?;
     if holder.is_running {
         return Some(holder);

@@ -212,7 +212,7 @@ fn engines(Findings { replicas, probes, .. }: &Findings) -> Vec<Check> {
 }
 
 /// The findings about the GPUs of `nodes`, each with its cure, for the output of `serve`.
-pub fn gpu_warnings(nodes: &[&Node]) -> Vec<String> {
+pub(crate) fn gpu_warnings(nodes: &[&Node]) -> Vec<String> {
     gpus::checks(nodes).into_iter().filter_map(|check| Some(format!("{}; {}", check.detail, check.cure?))).collect()
 }
 

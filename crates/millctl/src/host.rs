@@ -24,18 +24,18 @@ impl Host {
     }
 
     /// The host that used `dir` last, if it is recorded.
-    pub fn last_in(dir: &Path) -> Option<Self> {
+    pub(crate) fn last_in(dir: &Path) -> Option<Self> {
         serde_json::from_slice(&fs::read(dir.join(FILE)).ok()?).ok()
     }
 
     /// Records that this host uses `dir`. The caller holds its lock.
-    pub fn record_in(&self, dir: &Path) -> Result<()> {
+    pub(crate) fn record_in(&self, dir: &Path) -> Result<()> {
         let path = dir.join(FILE);
         fs::write(&path, serde_json::to_vec(self)?).with_context(|| path.display().to_string())
     }
 }
 
 /// The content of a file of one line; empty if it cannot be read.
-pub fn line_of(path: &str) -> String {
+pub(crate) fn line_of(path: &str) -> String {
     fs::read_to_string(path).unwrap_or_default().trim().to_owned()
 }

@@ -15,7 +15,7 @@ const SIGNALLED: i32 = 128;
 static EXITS_AT_ONCE: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| Arc::new(AtomicBool::new(true)));
 
 /// Makes SIGINT and SIGTERM end process 1 at once, as they end any other.
-pub fn exit_at_signals() -> Result<()> {
+pub(crate) fn exit_at_signals() -> Result<()> {
     if std::process::id() != 1 {
         return Ok(());
     }
@@ -27,7 +27,7 @@ pub fn exit_at_signals() -> Result<()> {
 }
 
 /// From now on the signals begin `shutdown` instead.
-pub fn shut_down_at_signals(shutdown: &Shutdown) -> Result<()> {
+pub(crate) fn shut_down_at_signals(shutdown: &Shutdown) -> Result<()> {
     shutdown.on_signals().context("signal handlers")?;
     EXITS_AT_ONCE.store(false, SeqCst);
     Ok(())

@@ -35,7 +35,7 @@ use super::exit::Exit;
 use super::table::Page;
 
 /// The version of the JSON and YAML that is printed.
-pub const API_VERSION: &str = "admin/v1";
+pub(crate) const API_VERSION: &str = "admin/v1";
 /// Time between two looks of `--wait`.
 const LOOK_PAUSE: Duration = Duration::from_millis(200);
 /// Homes the cursor and clears the screen below it.
@@ -137,7 +137,7 @@ impl Line {
     }
 
     /// Opens a line for one request.
-    pub async fn ask_once<Response: DeserializeOwned>(which: &impl Resolve, request: &Request) -> Result<Response> {
+    pub(crate) async fn ask_once<Response: DeserializeOwned>(which: &impl Resolve, request: &Request) -> Result<Response> {
         Self::with(which, async |line| line.ask(request).await).await
     }
 }
@@ -153,7 +153,7 @@ impl Ask {
     }
 
     /// [`Ask::show`] of what `question` makes of one or several answers. Gives the last.
-    pub async fn show_of<Shown: Serialize>(
+    pub(crate) async fn show_of<Shown: Serialize>(
         &self,
         mut question: impl AsyncFnMut(&mut Line) -> Result<Shown>,
         page: impl Fn(&Shown) -> Page,
@@ -284,12 +284,12 @@ struct Versioned<'a> {
 }
 
 /// Whether the user wants colours: <https://no-color.org>.
-pub fn colours_wanted() -> bool {
+pub(crate) fn colours_wanted() -> bool {
     std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty()) && std::env::var_os("TERM").is_none_or(|term| term != "dumb")
 }
 
 /// Writes to standard output; `false` when nobody reads any more.
-pub fn write_out(text: &str) -> Result<bool> {
+pub(crate) fn write_out(text: &str) -> Result<bool> {
     let mut out = std::io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Ok(()) => Ok(true),

@@ -12,7 +12,7 @@ use super::output::Ask;
 /// A prompt in one of three forms.
 #[derive(Args, Clone, Debug)]
 #[group(required = true, multiple = false)]
-pub struct PromptForm {
+pub(crate) struct PromptForm {
     /// Text; @FILE reads it from a file, and @- from standard input
     #[arg(long)]
     pub(super) prompt: Option<String>,
@@ -26,7 +26,7 @@ pub struct PromptForm {
 
 /// Selects one of the cluster's models.
 #[derive(Args, Clone, Debug)]
-pub struct OfModel {
+pub(crate) struct OfModel {
     /// Only this model; needed with a prompt when the cluster serves several
     #[arg(long, value_name = "NAME")]
     pub(super) model: Option<String>,

@@ -46,12 +46,12 @@ pub fn clusters() -> Vec<PathBuf> {
 }
 
 /// A directory for state that outlives a process.
-pub fn own_dir(name: &str) -> Option<PathBuf> {
+pub(crate) fn own_dir(name: &str) -> Option<PathBuf> {
     millrace_files::dirs::state().map(|base| base.join("millrace").join(name))
 }
 
 /// All directories beside those of [`own_dir`], sorted.
-pub fn own_dirs() -> Vec<PathBuf> {
+pub(crate) fn own_dirs() -> Vec<PathBuf> {
     let entries = own_dir("").and_then(|root| fs::read_dir(root).ok()).into_iter().flatten().flatten();
     let mut dirs: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
     dirs.sort();

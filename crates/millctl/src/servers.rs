@@ -20,7 +20,7 @@ pub enum Access {
 
 /// The flags of a command that works only with a server on this machine.
 #[derive(Args, Clone, Debug)]
-pub struct LocalServer {
+pub(crate) struct LocalServer {
     /// The server's directory, or its name in `millctl state list` [default: the one that runs]
     #[arg(long, env = "MILLRACE_DIR")]
     dir: Option<PathBuf>,
@@ -77,7 +77,7 @@ pub fn unnamed(access: Access) -> Result<Option<PathBuf>> {
     Ok(Some(newest.dir.clone()))
 }
 
-pub fn at_port(port: u16) -> Result<PathBuf> {
+pub(crate) fn at_port(port: u16) -> Result<PathBuf> {
     let (found, others): (Vec<_>, Vec<_>) = all().into_iter().partition(|server| server.api.address.port() == port);
     match &found[..] {
         [server] => Ok(server.dir.clone()),
@@ -104,7 +104,7 @@ pub fn named(name: &str) -> Result<Option<PathBuf>> {
 }
 
 /// The directory that `--dir` means. A path that holds a cluster takes precedence over a name.
-pub fn dir_of(given: &Path) -> Result<PathBuf> {
+pub(crate) fn dir_of(given: &Path) -> Result<PathBuf> {
     if given.join(FILE).exists() {
         return Ok(given.to_owned());
     }

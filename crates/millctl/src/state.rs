@@ -85,7 +85,7 @@ pub async fn run(command: State) -> Result<()> {
 }
 
 /// The disk space of the files under `dir`. Links are not followed.
-pub fn size_bytes(dir: &Path) -> u64 {
+pub(crate) fn size_bytes(dir: &Path) -> u64 {
     let mut bytes = 0;
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         let Ok(metadata) = entry.metadata() else { continue };

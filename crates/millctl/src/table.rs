@@ -47,7 +47,7 @@ pub struct Cell {
 }
 
 impl Cell {
-    pub fn tone(self, tone: Tone) -> Self {
+    pub(crate) fn tone(self, tone: Tone) -> Self {
         Self { tone, ..self }
     }
 
@@ -80,7 +80,7 @@ pub fn list(value: &Value) -> &[Value] {
 }
 
 /// A value, or `-` for none.
-pub fn or_dash(value: Option<impl Display>) -> String {
+pub(crate) fn or_dash(value: Option<impl Display>) -> String {
     value.map_or_else(|| "-".into(), |value| value.to_string())
 }
 
@@ -105,7 +105,7 @@ pub fn flag(yes: bool) -> Cell {
 }
 
 /// [`flag`] of a JSON value.
-pub fn yes_no(value: &Value) -> Cell {
+pub(crate) fn yes_no(value: &Value) -> Cell {
     flag(*value == true)
 }
 
@@ -162,7 +162,7 @@ impl<Row> Field<Row> {
     }
 
     /// The same, but for `-o wide` only unless it `matters`.
-    pub const fn wide_unless(self, matters: bool) -> Self {
+    pub(crate) const fn wide_unless(self, matters: bool) -> Self {
         Self { is_shown: [matters, true], ..self }
     }
 }
@@ -264,7 +264,7 @@ impl Page {
     }
 
     /// Adds the names of objects of one kind, for `-o name`.
-    pub fn with_names(mut self, kind: &str, names: impl IntoIterator<Item = impl Display>) -> Self {
+    pub(crate) fn with_names(mut self, kind: &str, names: impl IntoIterator<Item = impl Display>) -> Self {
         self.names.extend(names.into_iter().map(|name| format!("{kind}/{}", terminal(&name.to_string()))));
         self
     }

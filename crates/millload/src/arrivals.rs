@@ -10,7 +10,7 @@ use super::rng::{Draws, Stream};
 
 /// How requests arrive.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Arrivals {
+pub(crate) enum Arrivals {
     /// At a constant rate.
     Constant {
         /// Requests a second.
@@ -207,7 +207,7 @@ const COLUMNS: [Names<'_>; 6] = [
 ///
 /// # Errors
 /// Names the line that is wrong.
-pub fn read_windows(path: &Path) -> Result<Vec<Window>> {
+pub(crate) fn read_windows(path: &Path) -> Result<Vec<Window>> {
     let table = Table::open_positional(path, &COLUMNS)?;
     let [start, rate, _, family, shape, scale] = COLUMNS.map(|names| table.column(names));
     let columns @ [start, ..] = [start?, rate?, family?, shape?, scale?];

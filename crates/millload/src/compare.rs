@@ -15,7 +15,7 @@ use super::summary::{About, good};
 /// Resamples.
 const RESAMPLES: u64 = 2000;
 /// Pairs below which no verdict is given.
-pub const PAIRS_MIN: usize = 10;
+pub(crate) const PAIRS_MIN: usize = 10;
 
 /// What a comparison says of one figure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]

@@ -3,9 +3,9 @@
 use serde::{Deserialize, Serialize};
 
 /// Values that must lie beyond a percentile for it to be said.
-pub const BEYOND_MIN: u64 = 10;
+pub(crate) const BEYOND_MIN: u64 = 10;
 /// The percentiles that are said, in thousandths.
-pub const PERCENTILES: [(&str, u64); 4] = [("p50", 500), ("p90", 900), ("p99", 990), ("p99.9", 999)];
+pub(crate) const PERCENTILES: [(&str, u64); 4] = [("p50", 500), ("p90", 900), ("p99", 990), ("p99.9", 999)];
 
 /// A set of values.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -35,7 +35,7 @@ impl Dist {
 
     /// The median, if there are enough values.
     #[must_use]
-    pub fn p50(&self) -> Option<f64> {
+    pub(crate) fn p50(&self) -> Option<f64> {
         self.percentiles[0]
     }
 
@@ -62,7 +62,7 @@ pub fn percentile(sorted: &[f64], thousandths: u64) -> Option<f64> {
 
 /// The 95 % interval of a share, by Wilson's score: it stays within 0 and 1 and is honest about few samples.
 #[must_use]
-pub fn wilson(good: u64, n: u64) -> (f64, f64) {
+pub(crate) fn wilson(good: u64, n: u64) -> (f64, f64) {
     if n == 0 {
         return (0.0, 1.0);
     }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::record::Record;
 
 /// Differing requests that are named.
-pub const NAMED_MAX: usize = 16;
+pub(crate) const NAMED_MAX: usize = 16;
 
 /// What the comparison found.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -82,7 +82,7 @@ const EPOCH_OFFSET_S: u64 = 719_469 * 86_400;
 ///
 /// # Errors
 /// Names the line that is wrong.
-pub fn read_csv(path: &Path) -> Result<Vec<Row>> {
+pub(crate) fn read_csv(path: &Path) -> Result<Vec<Row>> {
     Ok(read_requests(path)?.iter().map(Row::of).collect())
 }
 

@@ -7,7 +7,7 @@ use std::sync::{Mutex, PoisonError};
 use super::record::Record;
 
 /// Requests that the window of [`Live::recent`] holds.
-pub const RECENT_MAX: usize = 512;
+pub(crate) const RECENT_MAX: usize = 512;
 
 /// A run as it goes.
 #[derive(Debug, Default)]

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail, ensure};
 use tokio::process::Command;
 
 /// How to come into a namespace where cuts are possible.
-pub const RECIPE: &str =
+pub(crate) const RECIPE: &str =
     "unshare -rn sh -c 'ip link set lo up; ip rule add pref 100 lookup local; ip rule del pref 0; exec \"$@\"' - COMMAND";
 /// Set for a run that [`run_inside`] started.
 const MARK: &str = "MILLRACE_NETWORK_NAMESPACE";

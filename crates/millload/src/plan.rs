@@ -20,7 +20,7 @@ pub const VERSION: u32 = 1;
 /// Requests of one plan; a generator refuses to make more, and a reader to read more.
 pub const REQUESTS_MAX: usize = 5_000_000;
 /// Tokens of one prompt; more is refused.
-pub const PROMPT_TOKENS_MAX: u64 = 4_000_000;
+pub(crate) const PROMPT_TOKENS_MAX: u64 = 4_000_000;
 /// Other keys that [`Namer`] tries for a piece whose first token a sibling has already.
 const RENAMES_MAX: u64 = 64;
 
@@ -322,7 +322,7 @@ impl Plan {
     }
 
     /// The tokens of a piece. O(tokens).
-    pub fn piece_tokens(&self, piece: Piece, out: &mut Vec<u32>) {
+    pub(crate) fn piece_tokens(&self, piece: Piece, out: &mut Vec<u32>) {
         let ((low, high), base) = (self.header.vocabulary, prf(self.header.seed, piece.key, 0));
         let range = u64::from(high - low);
         out.extend((0..u64::from(piece.tokens)).map(|j| low + token_offset(base, j, range)));
@@ -390,7 +390,7 @@ impl Namer {
 ///
 /// # Errors
 /// It is no range of token ids.
-pub fn parse_vocabulary(text: &str) -> Result<(u32, u32)> {
+pub(crate) fn parse_vocabulary(text: &str) -> Result<(u32, u32)> {
     let parts = text.split_once("..").and_then(|(low, high)| Some((low.parse().ok()?, high.parse().ok()?)));
     match parts {
         Some((low, high)) if low < high => Ok((low, high)),

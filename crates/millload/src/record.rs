@@ -102,13 +102,13 @@ impl ServerTimes {
     /// From the ticket's leaving to the first token's arrival in the gateway, without what the node did: the ways there and back, and the
     /// waits at their ends. Two clocks, each of which measured its own part.
     #[must_use]
-    pub fn links_us(&self) -> u64 {
+    pub(crate) fn links_us(&self) -> u64 {
         self.ttft_us.saturating_sub(self.route_us + self.queue_us + self.compute_us)
     }
 
     /// All of the time to the first token that the server measured.
     #[must_use]
-    pub fn known_us(&self) -> u64 {
+    pub(crate) fn known_us(&self) -> u64 {
         self.gateway_us.max(self.front_us)
     }
 }
@@ -173,7 +173,7 @@ impl Record {
 
     /// How late it was sent, milliseconds.
     #[must_use]
-    pub fn lag_ms(&self) -> f64 {
+    pub(crate) fn lag_ms(&self) -> f64 {
         self.sent_ns.saturating_sub(self.due_ns) as f64 / MILLION
     }
 
@@ -185,7 +185,7 @@ impl Record {
 
     /// From sending to the first token, milliseconds.
     #[must_use]
-    pub fn ttft_sent_ms(&self) -> Option<f64> {
+    pub(crate) fn ttft_sent_ms(&self) -> Option<f64> {
         (self.first_ns > 0).then(|| self.first_ns.saturating_sub(self.sent_ns) as f64 / MILLION)
     }
 
@@ -197,7 +197,7 @@ impl Record {
 
     /// From sending to the end, milliseconds.
     #[must_use]
-    pub fn e2e_sent_ms(&self) -> f64 {
+    pub(crate) fn e2e_sent_ms(&self) -> f64 {
         self.end_ns.saturating_sub(self.sent_ns) as f64 / MILLION
     }
 
@@ -210,7 +210,7 @@ impl Record {
 
     /// From sending to a connection, milliseconds.
     #[must_use]
-    pub fn connect_ms(&self) -> f64 {
+    pub(crate) fn connect_ms(&self) -> f64 {
         self.connected_ns.saturating_sub(self.sent_ns) as f64 / MILLION
     }
 }

@@ -34,7 +34,7 @@ pub const fn mix(seed: u64) -> u64 {
 
 /// A number that belongs to (seed, a, b).
 #[must_use]
-pub const fn prf(seed: u64, a: u64, b: u64) -> u64 {
+pub(crate) const fn prf(seed: u64, a: u64, b: u64) -> u64 {
     let first = mix(seed.wrapping_add(GOLDEN) ^ mix(a.wrapping_mul(GOLDEN)));
     mix(first.wrapping_add(b.wrapping_add(1).wrapping_mul(GOLDEN)))
 }
@@ -94,14 +94,14 @@ impl Draws {
     }
 
     /// Weibull with this shape and scale 1.
-    pub fn weibull(&mut self, shape: f64) -> f64 {
+    pub(crate) fn weibull(&mut self, shape: f64) -> f64 {
         self.exponential().powf(1.0 / shape)
     }
 }
 
 /// Draws ranks 0, 1, … with weight (rank + 1)^-exponent.
 #[derive(Clone, Debug)]
-pub struct Zipf(Vec<f64>);
+pub(crate) struct Zipf(Vec<f64>);
 
 impl Zipf {
     /// Over `n` ranks, at least one; exponent 0 is uniform.

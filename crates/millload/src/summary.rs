@@ -13,9 +13,9 @@ use super::record::{Outcome, Record, ServerTimes};
 pub const VERSION: u32 = 1;
 /// A run is invalid when its send lag at the 99th percentile (or its greatest, of few requests) is over this and over
 /// [`LAG_SHARE_MAX`] of the median time to the first token.
-pub const LAG_MS_MAX: f64 = 1.0;
+pub(crate) const LAG_MS_MAX: f64 = 1.0;
 /// See [`LAG_MS_MAX`].
-pub const LAG_SHARE_MAX: f64 = 0.01;
+pub(crate) const LAG_SHARE_MAX: f64 = 0.01;
 
 /// What a run was.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -185,12 +185,6 @@ fn is_table(path: &Path) -> Result<bool> {
     })
 }
 
-/// Tokens of a row's prompt at `block_tokens` for each id: every block whole but the last, which keeps its share.
-#[must_use]
-pub fn scaled_tokens(row: &TraceRow, trace_block: u32, block_tokens: u32) -> u64 {
-    Scale { recorded: trace_block, sent: block_tokens }.apply(row.input_length)
-}
-
 /// Makes the plan of a trace, with the recorded lengths unless `--block-tokens` is given.
 ///
 /// # Errors

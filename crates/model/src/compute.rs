@@ -28,7 +28,7 @@ pub struct Compute {
 impl Compute {
     /// What keys and values are cached as, with activations of `dtype`.
     #[must_use]
-    pub fn cached_as(&self, dtype: Dtype) -> KvDtype {
+    pub(crate) fn cached_as(&self, dtype: Dtype) -> KvDtype {
         self.kv_dtype.unwrap_or(dtype.into())
     }
 

@@ -187,13 +187,22 @@ fn report(address: &HostPort, error: &DialError, last: &mut String) {
 #[cfg(test)]
 mod tests {
     use millrace_types::ids::{Epoch, NodeId};
+    use millrace_types::message::LinkPurpose;
 
     use super::*;
     use crate::endpoint::{CONNECTIONS_OF_PEER_MAX, EndpointConfig};
     use crate::pki::{ANY_NAME, Authority, Identity};
 
     fn hello(name: &str) -> Hello {
-        Hello { cluster: "demo".into(), name: name.into(), instance: 1, node: NodeId(0), epoch: Epoch(0), model: None }
+        Hello {
+            cluster: "demo".into(),
+            name: name.into(),
+            instance: 1,
+            node: NodeId(0),
+            epoch: Epoch(0),
+            model: None,
+            purpose: LinkPurpose::Main,
+        }
     }
 
     /// A prefill endpoint, a dialer for the node `decode-a`, and the links that this node accepts. Both have role certificates.

@@ -26,7 +26,7 @@ pub const CONNECTIONS_MAX: usize = 4096;
 /// Connections that one peer may have made to an endpoint; a further one is refused, so that no single certificate can take all places.
 pub const CONNECTIONS_OF_PEER_MAX: usize = 64;
 /// The same for a role certificate, which every node of the cluster may share.
-pub const CONNECTIONS_OF_ROLE_MAX: usize = CONNECTIONS_MAX / 2;
+pub(crate) const CONNECTIONS_OF_ROLE_MAX: usize = CONNECTIONS_MAX / 2;
 /// Time for the last packets of a closing endpoint.
 const GOODBYE: Duration = Duration::from_secs(1);
 
@@ -385,7 +385,7 @@ impl Endpoint {
         let connecting = self.port.dial(addr).map_err(|e| ConnectError::Handshake { addr, reason: e.to_string() })?;
         let connection = self.prove(addr, connecting).await?;
         protocol::check_peer(&connection, true).await?;
-        let name = target.name.as_deref().map(crate::pki::certified_name);
+        let name = target.name.as_deref().map(millrace_types::rank_name::certified_name);
         let name = name.filter(|_| !connection.peer.is_shared()).unwrap_or(&connection.peer.name);
         expect(&connection, "role", connection.peer.role.as_str(), target.role.as_str())?;
         expect(&connection, "name", &connection.peer.name, name)?;

@@ -25,7 +25,7 @@ pub const PREAMBLE_BYTES: usize = 16;
 /// Archive bytes of one message.
 pub const FRAME_MAX: usize = 16 << 20;
 /// Archive bytes of one [`CellsHeader`]: 65,536 digests and a little.
-pub const CELLS_HEADER_MAX: usize = (8 << 16) + 1024;
+pub(crate) const CELLS_HEADER_MAX: usize = (8 << 16) + 1024;
 /// Bytes of a ticket's cache salt.
 pub const CACHE_SALT_MAX: usize = 256;
 /// A decoder gives its buffer back after a frame larger than this.
@@ -287,7 +287,7 @@ fn cut_text(frame: &mut Frame) {
 }
 
 /// Messages out of one stream.
-pub struct FrameReader {
+pub(crate) struct FrameReader {
     stream: RecvStream,
     assembler: Assembler,
     rest: Bytes,

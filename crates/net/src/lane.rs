@@ -53,9 +53,9 @@ use crate::transport::{KV_SEND_WINDOW, Traffic, is_near};
 /// The largest [`EndpointConfig::datagram_max`] at which an endpoint neither sends fragments nor invites them.
 pub const UNFRAGMENTED_DATAGRAM_MAX: u16 = fragment::SHORT_PACKET_BYTES_MAX as u16 - 1;
 /// Lanes of all links of an endpoint; a further one is refused. Of the second half each must first show that it hears at its address.
-pub const LANES_OF_ALL_MAX: usize = 4096;
+pub(crate) const LANES_OF_ALL_MAX: usize = 4096;
 /// Time for a lane that a peer opens to prove whose it is.
-pub const LANE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const LANE_TIMEOUT: Duration = Duration::from_secs(5);
 /// KV streams that wait to be read, of one link; at more its lanes take no further one, so that QUIC's own bound holds the peer.
 const STREAMS_MAX: usize = 64;
 /// What the secret of a link is derived for.

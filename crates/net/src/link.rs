@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use millrace_types::limits::LANES_MAX;
-use millrace_types::message::{Frame, Hello, Refusal, Role};
+use millrace_types::message::{Frame, Hello, LinkPurpose, Refusal, Role};
 use quinn::{ConnectionError, RecvStream, SendStream};
 use tokio::sync::mpsc::{self, error::TrySendError};
 use tokio::time::timeout;
@@ -24,7 +24,7 @@ use crate::pki::{Leaf, PeerIdentity, checked_name};
 use crate::shutdown::Shutdown;
 
 /// Messages that wait to be sent on one link; at more the peer is a slow reader and the link ends.
-pub const LINK_QUEUE_MAX: usize = 1 << 16;
+pub(crate) const LINK_QUEUE_MAX: usize = 1 << 16;
 /// Bytes that wait to be sent on one link, likewise.
 pub const LINK_QUEUE_BYTES_MAX: usize = 64 << 20;
 /// Time for the first words, and for a refusal to arrive.
@@ -135,11 +135,6 @@ fn judge(ours: &Hello, theirs: &Hello, peer: &PeerIdentity) -> Result<(), String
     }
 }
 
-/// Whether a node that greets so will send or fetch KV.
-fn is_for_kv(hello: &Hello) -> bool {
-    !hello.is_for_probe() && !hello.is_for_weights()
-}
-
 struct Inner {
     connection: Connection,
     /// The certificate's identity; for a role certificate, with the name from `hello`.
@@ -189,9 +184,9 @@ impl Link {
             return Err(ConnectError::Handshake { addr: target.addr, reason }.into());
         }
         if link.0.lanes.carry() && matches!(link.peer().role, Role::Prefill | Role::Decode) {
-            let lanes_max = if hello.is_for_probe() { 1 } else { LANES_MAX };
+            let lanes_max = if hello.purpose == LinkPurpose::Probe { 1 } else { LANES_MAX };
             receiver.open_lanes(lanes_max).await.inspect_err(|error| link.close(&error.to_string()))?;
-            if is_for_kv(hello) {
+            if hello.purpose == LinkPurpose::Main {
                 link.0.lanes.dial_rings().await;
             }
         }
@@ -204,7 +199,7 @@ impl Link {
     /// [`LinkError`].
     pub async fn accept(connection: Connection, hello: &Hello) -> Result<(Self, LinkReceiver), LinkError> {
         let (link, receiver) = Self::begin(connection, hello, false).await?;
-        if is_for_kv(link.hello()) && matches!(link.peer().role, Role::Prefill | Role::Decode) {
+        if link.hello().purpose == LinkPurpose::Main && matches!(link.peer().role, Role::Prefill | Role::Decode) {
             link.0.lanes.offer_rings();
         }
         // One that cannot be told of lanes is ending, and says so itself.
@@ -589,7 +584,18 @@ mod tests {
             let config = EndpointConfig { idle_timeout: Duration::from_secs(60), ..EndpointConfig::default() };
             let endpoint = Endpoint::bind(([127, 0, 0, 1], 0).into(), Identity::load(&dir.path().join(name)).unwrap(), config);
             let (node, epoch) = (NodeId(1), Epoch(1));
-            (endpoint.unwrap(), Hello { cluster: "demo".into(), name: name.into(), instance: 1, node, epoch, model: None })
+            (
+                endpoint.unwrap(),
+                Hello {
+                    cluster: "demo".into(),
+                    name: name.into(),
+                    instance: 1,
+                    node,
+                    epoch,
+                    model: None,
+                    purpose: LinkPurpose::Main,
+                },
+            )
         });
         let target = Target { addr: holder.local_addr().unwrap(), role: Role::Decode, name: None };
         let link_without_lanes = async || {

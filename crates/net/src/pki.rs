@@ -10,8 +10,6 @@
 pub mod enroll;
 mod folder;
 
-mod ranks;
-
 use std::fmt;
 use std::fs;
 use std::io::{self, Write};
@@ -36,7 +34,7 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 pub use self::folder::has_certificate;
 use self::folder::{CA_CERT, KEY_TYPES, LEAF_CERT, LEAF_KEY, Paths};
 
-pub use self::ranks::{certified_name, rank_name};
+use millrace_types::rank_name::certified_name;
 
 /// The [`PeerIdentity::name`] of a role certificate. No process can have this name.
 pub const ANY_NAME: &str = "*";
@@ -49,9 +47,9 @@ pub const KV_ALPN: &[u8] = b"millrace-kv/1";
 /// Bytes of a cluster's or a process's name.
 pub const NAME_MAX: usize = 64;
 /// Life of the authority's certificate.
-pub const CA_LIFE: Duration = Duration::from_secs(3650 * 86_400);
+pub(crate) const CA_LIFE: Duration = Duration::from_secs(3650 * 86_400);
 /// Life of a process's certificate.
-pub const LEAF_LIFE: Duration = Duration::from_secs(365 * 86_400);
+pub(crate) const LEAF_LIFE: Duration = Duration::from_secs(365 * 86_400);
 /// Certificates begin this long ago, so that a clock that is a little behind takes them.
 const BACKDATE: Duration = Duration::from_secs(86_400);
 
@@ -166,7 +164,7 @@ impl PeerIdentity {
     }
 
     /// The identity of a holder that calls itself `name`. Only a role certificate lets it choose, and only a valid name.
-    /// A node may add its [data-parallel rank](rank_name).
+    /// A node may add its [data-parallel rank](millrace_types::rank_name).
     pub(crate) fn claimed(&self, name: &str) -> Self {
         let own = if matches!(self.role, Role::Prefill | Role::Decode) { certified_name(name) } else { name };
         if is_name(own) && (self.is_shared() || own == self.name) {
@@ -591,5 +589,16 @@ mod tests {
         let expired = |time| why(CertificateError::ExpiredContext { time: at(time), not_after: at(1) });
         let early = |time| why(CertificateError::NotValidYetContext { time: at(time), not_before: at(9) });
         assert_eq!((expired(2), early(2)), (expired(3), early(3)));
+    }
+
+    #[test]
+    fn a_node_may_claim_only_its_own_ranks() {
+        let claims =
+            |role, own: &str, name: &str| PeerIdentity { cluster: "c".into(), role, name: own.into() }.claimed(name).name == name;
+        assert!(claims(Role::Decode, "d", "d:dp1") && claims(Role::Prefill, "*", "p:dp63"));
+        for name in ["e:dp1", "d:dp0", "d:dp01", "d:dp+1", "d:dp", "d:dp256", "d:dp1:dp1"] {
+            assert!(!claims(Role::Decode, "d", name), "{name}");
+        }
+        assert!(!claims(Role::Coordinator, "c", "c:dp1") && !claims(Role::Decode, "*", ":dp1"));
     }
 }

@@ -22,7 +22,7 @@ struct List {
 
 impl List {
     fn refusal(&self, peer: &PeerIdentity) -> Option<String> {
-        let name = crate::pki::certified_name(&peer.name);
+        let name = millrace_types::rank_name::certified_name(&peer.name);
         let is_revoked = matches!(peer.role, Role::Prefill | Role::Decode) && self.names.contains(name);
         is_revoked.then(|| format!("the certificate of {name} is revoked"))
     }

@@ -69,7 +69,7 @@ impl Writer {
 
     /// The slots that a message of this size takes. It may be more than there are.
     #[must_use]
-    pub fn slots_for(&self, bytes: usize) -> usize {
+    pub(crate) fn slots_for(&self, bytes: usize) -> usize {
         bytes.div_ceil(self.map.len() / SLOTS)
     }
 

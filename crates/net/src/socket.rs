@@ -15,18 +15,18 @@ use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, Runtime, TokioRuntime, UdpPoller};
 
 /// Bytes that one super-packet may have; the kernel's limit is 65,535 with headers.
-pub const SUPER_PACKET_MAX: usize = 65_000;
+pub(crate) const SUPER_PACKET_MAX: usize = 65_000;
 /// Bytes that one GRO batch may have.
 pub(crate) const GRO_BYTES_MAX: usize = 64 << 10;
 /// Kernel buffer asked for, each way, in bytes; the kernel may grant less (`net.core.rmem_max`).
-pub const SOCKET_BUFFER: usize = 4 << 20;
+pub(crate) const SOCKET_BUFFER: usize = 4 << 20;
 /// Super-packets that are taken from the kernel at a time. quinn asks for 32, 2 MiB: the first have left a core's cache by the time the last is
 /// copied out (`docs/design/kv-transfer.md`).
 pub(crate) const RECEIVE_BATCH: usize = 4;
 
 /// A UDP socket of the tokio runtime with at most `segments_max` datagrams in one super-packet.
 #[derive(Debug)]
-pub struct CappedSocket {
+pub(crate) struct CappedSocket {
     inner: Arc<dyn AsyncUdpSocket>,
     segments_max: usize,
     /// Datagrams of the largest size that a receive buffer needs room for.
@@ -34,15 +34,7 @@ pub struct CappedSocket {
 }
 
 impl CappedSocket {
-    /// Binds `addr` for datagrams of at most `mtu_max` payload bytes. Must be called on a tokio runtime.
-    ///
-    /// # Errors
-    /// What the system says; `AddrInUse` when the port is taken.
-    pub fn bind(addr: SocketAddr, mtu_max: u16) -> io::Result<Arc<Self>> {
-        Self::wrap(listen(addr)?, mtu_max)
-    }
-
-    /// Registers a bound socket with the current runtime.
+    /// Registers a bound socket with the current runtime, for datagrams of at most `mtu_max` payload bytes.
     pub(crate) fn wrap(socket: socket2::Socket, mtu_max: u16) -> io::Result<Arc<Self>> {
         let inner = TokioRuntime.wrap_udp_socket(UdpSocket::from(socket))?;
         let segments_max = (SUPER_PACKET_MAX / usize::from(mtu_max)).max(1);
@@ -130,7 +122,7 @@ mod tests {
     #[tokio::test]
     async fn super_packets_stay_below_the_kernels_limit() {
         for mtu in [1200u16, 1452, 6500, 8952, 65_000] {
-            let socket = CappedSocket::bind(([127, 0, 0, 1], 0).into(), mtu).unwrap();
+            let socket = CappedSocket::wrap(listen(([127, 0, 0, 1], 0).into()).unwrap(), mtu).unwrap();
             let segments = socket.max_transmit_segments();
             assert!(segments >= 1 && segments * usize::from(mtu) <= SUPER_PACKET_MAX, "{segments} of {mtu}");
         }

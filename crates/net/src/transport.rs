@@ -18,16 +18,16 @@ use crate::pki::{ALPN, Identity, KV_ALPN, PkiError};
 pub const DATAGRAM_MAX: u16 = 8952;
 /// Datagrams that a connection begins with, at most: quinn writes the length of a handshake's packet in 14 bits and stops the process
 /// at more.
-pub const FIRST_DATAGRAM_MAX: u16 = 16_000;
+pub(crate) const FIRST_DATAGRAM_MAX: u16 = 16_000;
 /// Unread bytes of a connection that a peer may have on their way, be they of one stream or of all: 100 Gb/s at 1.3 ms. It is more than a span, so
 /// that a stream whose receiver has given up can always be sent to its end. What waits longer than it must has left the processor's caches when it
 /// is copied.
-pub const RECEIVE_WINDOW: u32 = 16 << 20;
+pub(crate) const RECEIVE_WINDOW: u32 = 16 << 20;
 /// Unacknowledged bytes of a link.
-pub const CONTROL_SEND_WINDOW: u64 = 64 << 20;
+pub(crate) const CONTROL_SEND_WINDOW: u64 = 64 << 20;
 /// Unacknowledged bytes of one KV connection at first: 100 Gb/s at 0.6 ms, 10 Gb/s at 6 ms. quinn looks for a packet's bytes among all that are not
 /// acknowledged, one cell after the other, so more is faster only on a long path, where both windows grow.
-pub const KV_SEND_WINDOW: u64 = 8 << 20;
+pub(crate) const KV_SEND_WINDOW: u64 = 8 << 20;
 /// KV streams that a peer may have open at once on one connection; a further one waits at the peer.
 pub const KV_STREAMS_MAX: u32 = 256;
 /// What a connection may send before the first acknowledgement.

@@ -1,6 +1,6 @@
 //! Which data-parallel rank a process belongs to, and how that changes its flags. All ranks of a host have one command line.
 
-use millrace_net::pki::rank_name;
+use millrace_types::rank_name::rank_name;
 
 use crate::{HostFlags, NodeFlags, ParallelFlags};
 

@@ -18,7 +18,7 @@ pub fn parse_replica_host(text: &str) -> Result<(u64, HostPort), String> {
 ///
 /// # Errors
 /// What is wrong with the text.
-pub fn parse_coordinator(text: &str) -> Result<(u64, HostPort), String> {
+pub(crate) fn parse_coordinator(text: &str) -> Result<(u64, HostPort), String> {
     if text.contains('=') {
         return parse_replica_host(text);
     }
@@ -47,7 +47,7 @@ pub fn parse_block_tokens(text: &str) -> Result<u16, String> {
 ///
 /// # Errors
 /// It is not a number from 1 to [`LANES_MAX`].
-pub fn parse_data_connections(text: &str) -> Result<usize, String> {
+pub(crate) fn parse_data_connections(text: &str) -> Result<usize, String> {
     match text.trim().parse() {
         Ok(count @ 1..=LANES_MAX) => Ok(count),
         _ => Err(format!("expected 1 to {LANES_MAX} data connections")),
@@ -58,7 +58,7 @@ pub fn parse_data_connections(text: &str) -> Result<usize, String> {
 ///
 /// # Errors
 /// It is not a number from 1 to 65,536.
-pub fn parse_step_tokens(text: &str) -> Result<u32, String> {
+pub(crate) fn parse_step_tokens(text: &str) -> Result<u32, String> {
     match crate::flags::parse_count(text)? {
         tokens @ 1..=65_536 => Ok(tokens as u32),
         _ => Err("expected 1 to 65536 tokens".into()),

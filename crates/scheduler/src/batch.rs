@@ -263,7 +263,7 @@ impl Batch {
         self.masks = masks::Masks::enabled();
     }
 
-    /// Lets a step ahead have sequences with a grammar. It also needs [`Self::offload_masks`] and [`Self::allow_options_ahead`].
+    /// Lets a step ahead have sequences with a grammar. It also needs [`Self::offload_masks`].
     pub fn allow_late_masks(&mut self) {
         self.late_masks = late_masks::Awaited::allowed();
     }

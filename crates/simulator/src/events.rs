@@ -64,12 +64,12 @@ impl Queue {
         self.order.push(Reverse((at, self.serial, index)));
     }
 
-    pub fn push_frame(&mut self, at: Time, delivery: Delivery) {
+    pub(crate) fn push_frame(&mut self, at: Time, delivery: Delivery) {
         self.frames.push_back((at, delivery));
     }
 
     /// Whether nothing is under way but timers.
-    pub fn has_only_timers(&self) -> bool {
+    pub(crate) fn has_only_timers(&self) -> bool {
         let is_timer = |index: usize| matches!(self.events[index], Some(Event::Coordinator(_) | Event::Node(_, NodeEvent::Timer)));
         self.frames.is_empty() && self.order.iter().all(|Reverse((.., index))| is_timer(*index))
     }
@@ -79,7 +79,7 @@ impl Queue {
         self.order = self.order.drain().map(|Reverse((at, serial, index))| Reverse((at.after(us), serial, index))).collect();
     }
 
-    pub fn next_time(&self) -> Option<Time> {
+    pub(crate) fn next_time(&self) -> Option<Time> {
         self.order.peek().map(|Reverse((at, ..))| *at).into_iter().chain(self.frames.front().map(|(at, _)| *at)).min()
     }
 

@@ -22,7 +22,7 @@ pub(crate) struct Idle {
 }
 
 impl Idle {
-    pub const fn request_began(&mut self) {
+    pub(crate) const fn request_began(&mut self) {
         self.requests += 1;
     }
 

@@ -14,7 +14,7 @@ use millrace_types::message::FailKind;
 use tracing_subscriber::EnvFilter;
 
 /// The environment variable with the filter, in the syntax of `tracing_subscriber::EnvFilter`; `info` without it.
-pub const FILTER_VARIABLE: &str = "MILLRACE_LOG";
+pub(crate) const FILTER_VARIABLE: &str = "MILLRACE_LOG";
 
 /// How a log line looks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -86,6 +86,7 @@ pub fn cause(kind: FailKind) -> &'static str {
     // These kinds share the label of a wider one.
     let kind = match kind {
         FailKind::ImageMemory => FailKind::TooLarge,
+        FailKind::MemoryShortage => FailKind::BadTicket,
         FailKind::FetchFailed => FailKind::PeerLost,
         FailKind::EngineDied => FailKind::Stopping,
         other => other,

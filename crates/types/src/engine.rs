@@ -18,7 +18,7 @@ pub use adapters::{AdapterCache, AdapterJob, AdapterLoader};
 pub use group::{GroupState, RankGroup, RoundLoad};
 pub use images::{ImageEmbeddings, ImageEncoder, ImageJob, RowImages, RowSpan};
 pub use info::{EngineInfo, HeadKv, MemoryLimits};
-pub use masks::{LateMasks, MaskJob, Masker, TokenMask};
+pub use masks::{LateMasks, MaskError, MaskJob, Masker, TokenMask};
 pub use step::{OnLayer, RowOutput, SampledToken, StepInput, StepOutput, StepRow};
 
 /// What a row needs beyond plain sampling.

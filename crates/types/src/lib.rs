@@ -4,7 +4,6 @@
 //! transport.
 #![no_std]
 #![forbid(unsafe_code)]
-#![cfg_attr(test, allow(deprecated))]
 
 extern crate alloc;
 
@@ -18,6 +17,7 @@ pub mod layout;
 pub mod limits;
 pub mod message;
 pub mod planted;
+pub mod rank_name;
 pub mod sampling;
 pub mod search;
 pub mod slo;

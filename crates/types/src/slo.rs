@@ -5,7 +5,7 @@ pub mod order;
 /// The share of the TPOT SLO that the mean time between tokens aims at.
 pub const TPOT_AIM: f64 = 0.98;
 /// Nodes load unless that takes this much longer than computing twice.
-pub const LOAD_SLACK_US: u64 = 500_000;
+pub(crate) const LOAD_SLACK_US: u64 = 500_000;
 
 /// How long an answer may take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

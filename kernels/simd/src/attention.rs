@@ -219,7 +219,7 @@ pub enum AttentionError {
 
 /// The positions that the token at `position` sees, its own included: as many as `window` says, or all.
 #[must_use]
-pub fn context_of(position: usize, window: Option<usize>) -> Range<usize> {
+pub(crate) fn context_of(position: usize, window: Option<usize>) -> Range<usize> {
     let end = position + 1;
     window.map_or(0, |window| end.saturating_sub(window))..end
 }

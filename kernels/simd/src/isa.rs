@@ -72,7 +72,7 @@ impl Isa {
 
     /// Whether this machine can run it.
     #[must_use]
-    pub fn is_available(self) -> bool {
+    pub(crate) fn is_available(self) -> bool {
         match self {
             Self::Portable => true,
             Self::Avx2 => Feature::Avx2.is_usable(),

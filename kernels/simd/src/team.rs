@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_getcpu, sched_setaffinity};
 
 /// Most threads of a team.
-pub const TEAM_MAX: usize = 256;
+pub(crate) const TEAM_MAX: usize = 256;
 /// How long a thread looks for what it waits for before it parks: longer than what lies between two calls of a step, and than the last item of a product, for
 /// which the others wait. Who wakes comes some ten microseconds late, so one that parks within a step costs the next call, too (`docs/design/kernels.md`).
 const SPIN: Duration = Duration::from_micros(200);

@@ -82,7 +82,15 @@ pub fn frames() -> Vec<Frame> {
 
 fn plain_frames() -> Vec<Frame> {
     let (attempt, epoch, node, detail) = (attempt(), Epoch(1), NodeId(1), String::from("because of something"));
-    let hello = Hello { cluster: "fuzz".into(), name: "prefill-1".into(), instance: 1 << 100, node, epoch, model: Some(model()) };
+    let hello = Hello {
+        cluster: "fuzz".into(),
+        name: "prefill-1".into(),
+        instance: 1 << 100,
+        node,
+        epoch,
+        model: Some(model()),
+        purpose: LinkPurpose::Main,
+    };
     let generation = Generation(3);
     let mut all = vec![
         Frame::Hello(hello),
@@ -230,7 +238,6 @@ fn frames_with_options() -> Vec<Frame> {
     all.extend(probe_frames());
     all.extend([memory_limits_frame()]);
     all.extend(fetch_frames(ticket, token));
-    all.extend(adapter_copy_frames());
     all.extend(standby_frames());
     all.extend([shared_memory_frame()]);
     all.extend(sharing_frames(ticket));
@@ -433,33 +440,23 @@ fn memory_limits_frame() -> Frame {
     Frame::NodeDetails(details)
 }
 
-fn adapter_copy_frames() -> [Frame; 4] {
-    use millrace_types::message::AdapterCopy;
-    let details = NodeDetails { copies_adapters: true, ..Default::default() };
-    [
-        Frame::NodeDetails(details),
-        Frame::AdapterCopied(7, AdapterCopy::Kept),
-        Frame::AdapterCopied(7, AdapterCopy::NotKept("full".into())),
-        Frame::AdapterCopied(7, AdapterCopy::Unreadable("missing".into())),
-    ]
-}
-
-fn adapter_list_frames() -> [Frame; 6] {
-    use millrace_types::message::{Adapter, AdapterDigest, AdapterList, WeightsSource};
+fn adapter_list_frames() -> [Frame; 4] {
+    use millrace_types::message::{Adapter, AdapterDigest, AdapterList, CopyFailure, CopyReport, WeightsSource};
     let adapter = Adapter::new("sql".into(), "/adapters/sql".into(), AdapterDigest([7; 32]));
-    let details = NodeDetails { missing_adapters: vec![adapter.digest], ..Default::default() };
+    let failure = CopyFailure { digest: adapter.digest, is_readable: true, reason: "full".into() };
+    let report = CopyReport { changed_at: 8, pending: vec![adapter.digest], failures: vec![failure] };
     let list = AdapterList {
         index: 9,
+        changed_at: 8,
         adapters: vec![adapter.clone()],
+        removed: vec![AdapterDigest([8; 32])],
         peers: vec![WeightsSource::new("decode-1".into(), Epoch(3), Role::Decode, "10.0.0.1:7".into())],
     };
     [
-        Frame::NodeDetails(details),
+        Frame::NodeDetails(NodeDetails { adapter_copies: Some(report), ..Default::default() }),
         Frame::AdapterList(list),
-        Frame::AdaptersRemoved(vec![adapter.digest], 9),
         Frame::AdapterRead(adapter.digest, 1, 4096),
         Frame::AdapterPiece(Some((4099, vec![1, 2, 3]))),
-        Frame::CopyAdapter(7, adapter, 9),
     ]
 }
 

@@ -4,6 +4,7 @@
 //! I12: each token arrives with its own scores, and the first with those of its prompt. A token mask is a hash of the output that
 //! its grammar was given, so the engine can tell that each row has the mask for its own position.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -90,11 +91,15 @@ impl Processors {
                     result.prompt_logprobs = targets.map(|(token, position)| logprobs(id, top, position, *token)).collect();
                 }
             }
-            let tokens = self.0.get(&row.attempt).map_or(&[][..], |(_, tokens)| tokens);
+            // The processor sees the token of a row ahead, and keeps it only when the next step brings it.
+            let mut tokens = Cow::from(self.0.get(&row.attempt).map_or(&[][..], |(_, tokens)| tokens));
+            if row.options.as_ref().is_some_and(|options| options.is_ahead) {
+                tokens.to_mut().extend(&row.tokens);
+            }
             result.token = row.sample.as_ref().map(|sampling| {
                 let own = logits.grammar.as_ref().map(|_| mask(&tokens[prompt_tokens..]));
                 assert_eq!(masks.next(), own.as_ref(), "I12: the token mask of {} at {}", row.attempt, row.end());
-                let hashes = [hashes.as_slice(), &[penalty(logits, tokens)]].concat();
+                let hashes = [hashes.as_slice(), &[penalty(logits, &tokens)]].concat();
                 let mut token = SampledToken::new(memory::token(&hashes, vocab, sampling, row.sample_position()), 0.0);
                 token.logprobs = logits.logprobs.map(|top| logprobs(id, top, row.end(), token.id));
                 token

@@ -128,6 +128,8 @@ struct World {
     raft_delay_us: u64,
     /// A coordinator that hears no other.
     deaf_host: Option<usize>,
+    /// The trainer has yet to delete the adapter's own directory.
+    has_adapter_directory: bool,
     proxy: Proxy,
     /// Each has the session id of its index plus one.
     agents: Vec<Agent>,
@@ -158,6 +160,7 @@ impl World {
             flights: VecDeque::new(),
             raft_delay_us: 0,
             deaf_host: None,
+            has_adapter_directory: false,
             proxy: Proxy::default(),
             agents: Vec::new(),
             are_agents_active: true,

@@ -7,7 +7,7 @@ use millrace_log::RaftStartError;
 use millrace_log::testing::simdisk::SimDisk;
 use millrace_scheduler::node::{NodeInput, NodeSetup, PeerLink};
 use millrace_types::ids::{ReplicaId, Time};
-use millrace_types::message::{BlockOp, DELTA_OPS_MAX, Delta, Frame, Hello, Join, Role};
+use millrace_types::message::{BlockOp, DELTA_OPS_MAX, Delta, Frame, Hello, Join, LinkPurpose, Role};
 
 use crate::engine::STEP_TIMEOUT_US;
 use crate::event::{Act, Event, Host, Later, Life, ReplicaEvent, TierAct};
@@ -119,7 +119,15 @@ impl HostState {
     /// The first words of the process that runs here.
     pub fn hello(&self, model: &millrace_types::message::ModelIdentity) -> Hello {
         let (node, epoch) = self.node().and_then(|node| node.machine.joined()).unwrap_or_default();
-        Hello { cluster: "sim".into(), name: self.name.clone(), instance: self.instance, node, epoch, model: Some(model.clone()) }
+        Hello {
+            cluster: "sim".into(),
+            name: self.name.clone(),
+            instance: self.instance,
+            node,
+            epoch,
+            model: Some(model.clone()),
+            purpose: LinkPurpose::Main,
+        }
     }
 }
 

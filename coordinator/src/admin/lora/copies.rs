@@ -1,114 +1,115 @@
-//! Has the nodes copy an adapter's files before it is added.
+//! Waits until the files of a new adapter have been copied.
 //!
 //! A trainer deletes or overwrites the directory as soon as its load has succeeded, while a node reads an adapter only when a request
-//! needs it. The copies also show whether any node can read the directory at all.
+//! needs it. The nodes learn of the adapter from their list, and report their copies in their details.
 
-use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
+use millrace_admin::Error;
 use millrace_cluster::cluster::Node;
-use millrace_types::message::{Adapter, AdapterCopy, Frame};
-use tokio::time::{Instant, timeout_at};
+use millrace_types::message::{Adapter, AdapterDigest, CopyFailure, CopyReport};
 
 use super::super::Admin;
+use crate::adapter_copies::needs_copy;
 
-/// How long the first node may take to read the files.
+/// How long the first node may take to copy the files.
 const COPY_TIMEOUT: Duration = Duration::from_secs(120);
 /// The others get this long, or as long again as the first took. They go on copying, but a stalled node must not hold up a trainer.
 const OTHERS_WAIT_MIN: Duration = Duration::from_secs(4);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// What the nodes of an adapter's model have made of the order to copy it.
-#[derive(Default)]
-pub(super) struct Copies {
-    /// `None` for a node that has not answered, or whose release keeps no copies.
-    outcomes: Vec<(Node, Option<AdapterCopy>)>,
+/// How far one node is with one adapter.
+#[derive(Debug, PartialEq, Eq)]
+enum Progress {
+    Pending,
+    /// It has no link to this coordinator.
+    Unknown,
+    Kept,
+    Failed(CopyFailure),
 }
 
-impl Copies {
-    /// Whether every node has said that it cannot read the files.
-    pub(super) fn is_unreadable(&self) -> bool {
-        !self.outcomes.is_empty() && self.outcomes.iter().all(|(_, outcome)| matches!(outcome, Some(AdapterCopy::Unreadable(_))))
+impl Progress {
+    /// `changed_at` is a log index from which on every list has the adapter.
+    fn of(report: CopyReport, digest: AdapterDigest, changed_at: u64) -> Self {
+        if report.changed_at < changed_at || report.pending.contains(&digest) {
+            return Self::Pending;
+        }
+        report.failures.into_iter().find(|failure| failure.digest == digest).map_or(Self::Kept, Self::Failed)
     }
 
-    /// Names the nodes that have no copy, with the first one's reason. That may quote a file.
-    pub(super) fn warning(&self) -> Option<String> {
-        let mut lacking = self.outcomes.iter().filter(|(_, outcome)| *outcome != Some(AdapterCopy::Kept));
-        let (node, outcome) = lacking.next()?;
-        let reason = match outcome {
-            Some(AdapterCopy::NotKept(reason)) => format!("keeps no copy of the adapter, so its directory must stay: {reason}"),
-            Some(AdapterCopy::Unreadable(reason)) => format!("cannot read the adapter: {reason}"),
-            _ => "has not confirmed a copy of the adapter, so its directory must stay".to_owned(),
-        };
-        let others = lacking.count();
-        let more = if others == 0 { String::new() } else { format!(" ({others} more nodes have no copy)") };
-        Some(format!("{} {reason}{more}", node.name))
+    /// What follows the name of a node without a copy in a warning. It may quote a file.
+    fn problem(&self) -> Option<String> {
+        match self {
+            Self::Kept => None,
+            Self::Pending | Self::Unknown => Some("has not confirmed a copy of the adapter, so its directory must stay".into()),
+            Self::Failed(CopyFailure { is_readable: true, reason, .. }) => {
+                Some(format!("keeps no copy of the adapter, so its directory must stay: {reason}"))
+            }
+            Self::Failed(CopyFailure { reason, .. }) => Some(format!("cannot get the adapter: {reason}")),
+        }
     }
 }
 
 impl Admin {
-    /// Takes an answer from the link of `node`.
-    pub(crate) fn adapter_copied(&self, node: &str, order: u64, outcome: AdapterCopy) {
-        self.adapter_copies.answered(node, order, outcome);
-    }
-
-    /// Orders the living nodes of `model` to copy an adapter. One from the Hub needs no copy, since its commit does not change.
-    pub(super) async fn copy_adapter(&self, model: &str, adapter: &Adapter) -> Copies {
-        if !Path::new(&adapter.source).is_absolute() {
-            return Copies::default();
+    /// Makes this coordinator's copy. Returns a warning for the caller if it has none.
+    pub(super) async fn copy_here(&self, adapter: &Adapter) -> Option<String> {
+        if !needs_copy(adapter) {
+            return None;
         }
-        let serves = |node: &&Node| self.models().of_node(&node.model).is_some_and(|served| served.name() == model);
-        let nodes: Vec<Node> =
-            self.proposer.cluster.read().nodes().filter(|node| node.state.alive()).filter(serves).cloned().collect();
-        self.order_copies(nodes, adapter).await
-    }
-
-    /// The notice of an earlier removal of the same files may have crossed the first order, and made a node delete its copy.
-    pub(super) async fn confirm_copies(&self, copies: &Copies, adapter: &Adapter) {
-        let keeping = copies.outcomes.iter().filter(|(_, outcome)| *outcome == Some(AdapterCopy::Kept));
-        self.order_copies(keeping.map(|(node, _)| node.clone()).collect(), adapter).await;
-    }
-
-    /// Deletes the copies of an adapter that was not added after all, unless the cluster serves the same files.
-    pub(super) fn discard_copies(&self, copies: &Copies, adapter: &Adapter) {
-        let is_declared = self.dispatcher.gateway().declared_adapters().iter().any(|other| other.adapter.digest == adapter.digest);
-        let index = self.proposer.cluster.read().applied();
-        if is_declared || self.proposer.cluster.read().adapters().iter().any(|other| other.adapter.digest == adapter.digest) {
-            return;
-        }
-        for (node, _) in copies.outcomes.iter().filter(|(_, outcome)| *outcome == Some(AdapterCopy::Kept)) {
-            let digests = vec![adapter.digest];
-            let frame = Frame::AdaptersRemoved(digests, index);
-            self.proposer.nodes.send_frame(&node.name, node.epoch, frame);
-        }
-    }
-
-    async fn order_copies(&self, nodes: Vec<Node>, adapter: &Adapter) -> Copies {
         let applied = self.proposer.cluster.read().applied();
-        let order = async |(index, node): (usize, &Node)| {
-            let send = |id| {
-                let knows_the_order = self.proposer.nodes.details(&node.name, node.epoch).is_some_and(|own| own.copies_adapters);
-                let frame = Frame::CopyAdapter(id, adapter.clone(), applied);
-                knows_the_order && self.proposer.nodes.send_frame(&node.name, node.epoch, frame)
-            };
-            (index, self.adapter_copies.ask(&node.name, COPY_TIMEOUT, send).await)
-        };
-        let mut orders = FuturesUnordered::new();
-        for numbered in nodes.iter().enumerate() {
-            orders.push(order(numbered));
-        }
+        let reason = self.own_copies.keep(adapter, applied).await.err()?;
+        let warning = format!("{} keeps no copy of the adapter, so its directory must stay", self.config.flags.name);
+        tracing::warn!(reason, "{warning}");
+        Some(format!("{warning}; its log has the reason"))
+    }
 
+    /// Waits for the nodes of `model` to copy an adapter that the log has. Returns a warning that names the first node without a copy.
+    pub(super) async fn await_copies(&self, model: &str, adapter: &Adapter) -> Result<Option<String>, Error> {
+        if !needs_copy(adapter) {
+            return Ok(None);
+        }
+        let progress = self.await_nodes(model, adapter.digest).await;
+        let mut lacking = progress.iter().filter_map(|(node, progress)| Some((node, progress.problem()?)));
+        let Some((node, problem)) = lacking.next() else { return Ok(None) };
+        let others = lacking.count();
+        let more = if others == 0 { String::new() } else { format!(" ({others} more nodes have no copy)") };
+        let warning = format!("{node} {problem}{more}");
+        tracing::warn!("{warning}");
+
+        if progress.iter().all(|(_, progress)| matches!(progress, Progress::Failed(failure) if !failure.is_readable)) {
+            let cure = "they keep trying, and the coordinator's log has their reason";
+            return Err(Error::usage(format!("the adapter was added, but no node can read or copy {}; {cure}", adapter.source)));
+        }
+        Ok(Some(warning))
+    }
+
+    async fn await_nodes(&self, model: &str, digest: AdapterDigest) -> Vec<(String, Progress)> {
+        let changed_at = self.proposer.cluster.read().adapters_changed();
         let began = Instant::now();
         let mut deadline = began + COPY_TIMEOUT;
-        let mut outcomes = vec![None; nodes.len()];
-        while let Ok(Some((index, outcome))) = timeout_at(deadline, orders.next()).await {
-            if matches!(outcome, Some(AdapterCopy::Kept | AdapterCopy::NotKept(_))) {
+        loop {
+            let progress = self.copy_progress(model, digest, changed_at);
+            if progress.iter().all(|(_, progress)| *progress != Progress::Pending) || Instant::now() >= deadline {
+                return progress;
+            }
+            if progress.iter().any(|(_, progress)| matches!(progress, Progress::Kept | Progress::Failed(_))) {
                 deadline = deadline.min(Instant::now() + began.elapsed().max(OTHERS_WAIT_MIN));
             }
-            outcomes[index] = outcome;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
-        drop(orders);
-        Copies { outcomes: nodes.into_iter().zip(outcomes).collect() }
+    }
+
+    /// By the names of the living nodes of `model` that serve adapters.
+    fn copy_progress(&self, model: &str, digest: AdapterDigest, changed_at: u64) -> Vec<(String, Progress)> {
+        let cluster = self.proposer.cluster.read();
+        let serves = |node: &&Node| self.models().of_node(&node.model).is_some_and(|served| served.name() == model);
+        let progress = |node: &Node| {
+            let progress = match self.proposer.nodes.details(&node.name, node.epoch) {
+                Some(details) => Progress::of(details.adapter_copies?, digest, changed_at),
+                None => Progress::Unknown,
+            };
+            Some((node.name.clone(), progress))
+        };
+        cluster.nodes().filter(|node| node.state.alive()).filter(serves).filter_map(progress).collect()
     }
 }

@@ -149,7 +149,7 @@ impl Types {
     }
 
     /// As [`Self::read`], for a format that writes strings without quotes: the quotes around an optional string are its own.
-    pub fn read_unquoted(&self, text: &str) -> String {
+    pub(crate) fn read_unquoted(&self, text: &str) -> String {
         let read = self.read(text);
         if self.keeps_quotes() && read.starts_with('"') { Value::from(text).to_string() } else { read }
     }

@@ -4,7 +4,6 @@
 use std::sync::Arc;
 
 use millrace_checkpoint::{GrammarError, Grammars};
-use millrace_host::SHORTAGE_PREFIX;
 
 use super::prompt::codec;
 use super::{Context, Generation};
@@ -70,7 +69,7 @@ impl GrammarCheck {
     pub fn run_with_fallback(self) -> Result<Option<String>, ApiError> {
         let compile = |lark: &str| self.grammars.compile(lark).map(drop);
         let Err(error) = compile(&self.lark) else { return Ok(None) };
-        let Some(source) = self.source.as_ref().filter(|_| !lacks_memory(&error)) else {
+        let Some(source) = self.source.as_ref().filter(|_| !error.is_shortage()) else {
             return Err(refusal(self.param, self.param, &error));
         };
 
@@ -82,11 +81,7 @@ impl GrammarCheck {
     }
 }
 
-fn lacks_memory(error: &GrammarError) -> bool {
-    error.to_string().starts_with(SHORTAGE_PREFIX)
-}
-
 fn refusal(param: &'static str, what: &str, error: &GrammarError) -> ApiError {
     let message = format!("{what} cannot be enforced: {error}");
-    if lacks_memory(error) { ApiError::no_memory(message, false) } else { ApiError::invalid(param, message) }
+    if error.is_shortage() { ApiError::no_memory(message, false) } else { ApiError::invalid(param, message) }
 }

@@ -70,10 +70,9 @@ impl Cluster {
         index.ok().map(|index| &self.adapters[index])
     }
 
-    /// The adapters that have lost their last name after the log entry `index`.
+    /// The adapters that have lost a name after the log entry `index`. They may have another.
     pub fn adapters_removed_since(&self, index: u64) -> impl Iterator<Item = AdapterDigest> {
-        let removed = self.removed_adapters.iter().take_while(move |(at, _)| *at > index).map(|(_, digest)| *digest);
-        removed.filter(|digest| self.adapters.iter().all(|each| each.adapter.digest != *digest))
+        self.removed_adapters.iter().take_while(move |(at, _)| *at > index).map(|(_, digest)| *digest)
     }
 
     /// A log index at or after the last change of the adapters.

@@ -59,12 +59,12 @@ impl Incarnations {
     }
 
     /// Locations of dead incarnations that may still be in the tables.
-    pub const fn dead_locations(&self) -> usize {
+    pub(crate) const fn dead_locations(&self) -> usize {
         self.dead.locations + self.swept.locations
     }
 
     /// The next shard to sweep; `None` when nothing is left to be swept.
-    pub fn next_shard(&mut self) -> Option<usize> {
+    pub(crate) fn next_shard(&mut self) -> Option<usize> {
         if self.cursor == SHARDS {
             self.free.append(&mut self.swept.incarnations);
             self.swept.locations = 0;

@@ -95,7 +95,7 @@ impl Shard {
     }
 
     /// Whether each list belongs to one place.
-    pub fn lists_are_owned(&self) -> bool {
+    pub(crate) fn lists_are_owned(&self) -> bool {
         self.table.iter().filter(|entry| entry.place.is_listed()).count() == self.lists.used()
     }
 }

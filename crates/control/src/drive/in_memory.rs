@@ -8,7 +8,7 @@ use millrace_cluster::cluster::{Answer, Entry, ReplicaInfo};
 use millrace_types::identity::TenantKey;
 use millrace_types::ids::LinkNo;
 use millrace_types::ids::{Epoch, NodeId, ReplicaId, RequestId};
-use millrace_types::message::{Frame, Hello, Join};
+use millrace_types::message::{Frame, Hello, Join, LinkPurpose};
 
 use super::timers::Timers;
 use super::{DutiesSetup, LinkInput, LinkOutput, LogStatus, Request, RequestInput, Stepped, SteppedOutput};
@@ -52,7 +52,15 @@ impl InMemory {
     /// A node that has not joined yet connects.
     pub fn connect(&mut self, now: Instant, link: LinkNo, node: &Join) {
         let (name, instance) = (node.name.clone(), node.instance);
-        let hello = Hello { cluster: String::new(), name, instance, node: NodeId(0), epoch: Epoch(0), model: None };
+        let hello = Hello {
+            cluster: String::new(),
+            name,
+            instance,
+            node: NodeId(0),
+            epoch: Epoch(0),
+            model: None,
+            purpose: LinkPurpose::Main,
+        };
         self.stepped.connect(now, link, &hello, node.role);
         self.feed_all(now, || RequestInput::Tick);
     }

@@ -381,7 +381,6 @@ impl NodeLink {
             self.told.tenants = self.send(Frame::Tenants(owners));
         }
         self.told.policy = self.send_policy(node, epoch, self.told.policy).or(self.told.policy);
-        self.send_removed_adapters(epoch);
         self.send_adapter_list(now, node, epoch);
         if self.is_described && !self.told.is_wanted && self.shared.gateway.is_wanted(node, epoch) {
             self.told.is_wanted = self.send(Frame::Standby(false));

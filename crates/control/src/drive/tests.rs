@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use millrace_cluster::cluster::{ClusterVersion, Entry, Eviction, ReplicaInfo};
 use millrace_types::ids::{Epoch, NodeId, ReplicaId};
 use millrace_types::layout::{KvDtype, KvLayout, KvParts};
-use millrace_types::message::{Delta, Evict, Frame, Hello, Join, Load, ModelIdentity, Role};
+use millrace_types::message::{Delta, Evict, Frame, Hello, Join, LinkPurpose, Load, ModelIdentity, Role};
 use parking_lot::Mutex;
 
 use super::*;
@@ -62,7 +62,15 @@ impl Replica {
 
     /// A link on which a node has asked to join.
     fn joining(&self, name: &str) -> NodeLink {
-        let hello = Hello { cluster: "c".into(), name: name.into(), instance: 1, node: NodeId(0), epoch: Epoch(0), model: None };
+        let hello = Hello {
+            cluster: "c".into(),
+            name: name.into(),
+            instance: 1,
+            node: NodeId(0),
+            epoch: Epoch(0),
+            model: None,
+            purpose: LinkPurpose::Main,
+        };
         let sent = self.sent.clone();
         let outbox = Arc::new(move |frame| {
             sent.lock().push(frame);

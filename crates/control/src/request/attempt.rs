@@ -64,7 +64,12 @@ impl Running {
             FailKind::PeerLost | FailKind::FetchFailed => Some(other.map_or(from, |peer| peer.node)),
             FailKind::Integrity => Some(self.prefill.node),
             FailKind::Engine | FailKind::EngineDied | FailKind::Stopping => Some(from),
-            FailKind::NoRoom | FailKind::TooLarge | FailKind::ImageMemory | FailKind::Deadline | FailKind::BadTicket => None,
+            FailKind::NoRoom
+            | FailKind::TooLarge
+            | FailKind::ImageMemory
+            | FailKind::Deadline
+            | FailKind::BadTicket
+            | FailKind::MemoryShortage => None,
         }
     }
 }

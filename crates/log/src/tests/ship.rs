@@ -96,7 +96,7 @@ impl Follower {
     }
 
     /// What it answers about a shipment: kind and offset.
-    pub fn says_to(&mut self, frame: &[u8]) -> Vec<(u64, u64)> {
+    pub(crate) fn says_to(&mut self, frame: &[u8]) -> Vec<(u64, u64)> {
         self.replica.handle().step(2, frame);
         self.replica.step(self.now).unwrap();
         let frames = std::iter::from_fn(|| self.replica.next_frame()).map(|(_, frame)| frame);

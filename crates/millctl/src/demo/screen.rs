@@ -31,7 +31,7 @@ const CYAN: &str = "36";
 
 /// The terminal. Clones share the place in the line.
 #[derive(Clone)]
-pub struct Screen {
+pub(crate) struct Screen {
     colours: bool,
     column: Arc<AtomicUsize>,
 }
@@ -108,7 +108,7 @@ impl Screen {
     }
 
     /// Ends the line of an answer, if one is open.
-    pub fn end_speech(&self) {
+    pub(crate) fn end_speech(&self) {
         if self.column.swap(0, Relaxed) > 0 {
             self.write("\n");
         }
@@ -121,7 +121,7 @@ impl Screen {
     }
 
     /// What ends well in the middle of an answer.
-    pub fn good_news(&self, text: &str) {
+    pub(crate) fn good_news(&self, text: &str) {
         self.end_speech();
         self.line(&format!("\n  {} {}\n", self.paint(GREEN, "✓"), self.paint(GREEN, text)));
     }

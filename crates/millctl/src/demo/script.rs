@@ -31,16 +31,16 @@ Is Millrace safe?
 Yes. All messages are encrypted, and every computer proves with a certificate who it is.";
 
 /// The user's side of the conversation.
-pub const QUESTIONS: [&str; 3] = ["What is Millrace?", "What happens when the leader dies?", "Is Millrace safe?"];
+pub(crate) const QUESTIONS: [&str; 3] = ["What is Millrace?", "What happens when the leader dies?", "Is Millrace safe?"];
 
 /// Continues the conversation after the nodes have restarted.
-pub const LAST_QUESTION: &str = "What is the KV cache?";
+pub(crate) const LAST_QUESTION: &str = "What is the KV cache?";
 
 /// The question whose answer is disturbed.
-pub const LONG_QUESTION: &str = "Write a short story about a miller's daughter who saves the mill in a storm.";
+pub(crate) const LONG_QUESTION: &str = "Write a short story about a miller's daughter who saves the mill in a storm.";
 
 /// The first paragraph of an answer, so far: a small model does not know when to stop.
-pub fn first_paragraph(text: &str) -> &str {
+pub(crate) fn first_paragraph(text: &str) -> &str {
     let text = text.trim_start();
     // Without its last space: what was a paragraph stays the beginning of one when more comes.
     text.split("\n\n").next().unwrap_or(text).trim_end()

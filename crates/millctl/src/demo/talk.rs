@@ -14,7 +14,7 @@ use millrace_proxy::{HttpClient, http_client};
 /// Characters of an error's body that are shown.
 const ERROR_CHARS_MAX: usize = 400;
 
-pub struct Talk {
+pub(crate) struct Talk {
     client: HttpClient,
     base: String,
     model: String,
@@ -68,7 +68,7 @@ impl Talk {
     }
 
     /// Asks and waits for the whole answer.
-    pub async fn ask_whole(&self, body: Value) -> Result<Answer> {
+    pub(crate) async fn ask_whole(&self, body: Value) -> Result<Answer> {
         let mut running = self.ask(body).await?;
         while running.next().await?.is_some() {}
         Ok(running.answer())

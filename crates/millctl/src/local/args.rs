@@ -146,7 +146,7 @@ impl UpArgs {
     }
 
     /// The flag that gave [`Self::address`].
-    pub fn address_flag(&self) -> &'static str {
+    pub(crate) fn address_flag(&self) -> &'static str {
         if self.host.is_some() || self.port.is_some() { "--host and --port" } else { "--http" }
     }
 
@@ -168,13 +168,13 @@ impl UpArgs {
     }
 
     /// The name in responses, if one was given.
-    pub fn first_name(&self) -> Option<&String> {
+    pub(crate) fn first_name(&self) -> Option<&String> {
         self.served.served_model_name.first().or(self.model_name.as_ref())
     }
 }
 
 /// `HOST:PORT`. Of several addresses, the first IPv4 one is taken.
-pub fn parse_address(text: &str) -> Result<SocketAddr, String> {
+pub(crate) fn parse_address(text: &str) -> Result<SocketAddr, String> {
     let found = text.to_socket_addrs().map_err(|error| format!("expected HOST:PORT: {error}"))?;
     found.min_by_key(SocketAddr::is_ipv6).ok_or_else(|| "the host has no address".into())
 }

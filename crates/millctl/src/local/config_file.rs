@@ -33,7 +33,7 @@ pub fn parse(mut words: Vec<OsString>) -> Result<(Cli, Vec<String>), clap::Error
     Ok((cli, [notes, more].concat()))
 }
 
-pub fn config_path(words: &[OsString]) -> Option<String> {
+pub(crate) fn config_path(words: &[OsString]) -> Option<String> {
     let mut words = words.iter().skip(1).map(|word| word.to_string_lossy());
     words.next().filter(|command| command == "serve")?;
     let flag = words.find(|word| word == "--config" || word.starts_with("--config="))?;

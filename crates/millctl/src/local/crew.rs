@@ -44,7 +44,7 @@ impl Crew {
     }
 
     /// A process is needed no more: it is stopped and not started again.
-    pub async fn dismiss(&self, name: &str) {
+    pub(crate) async fn dismiss(&self, name: &str) {
         self.board.send_modify(|states| {
             states.iter_mut().filter(|state| state.name == name).for_each(|state| state.dismissed = true);
         });
@@ -59,7 +59,7 @@ impl Crew {
     }
 
     /// Gives an order to every process of these kinds, unless it has too many waiting.
-    pub fn order_all(&self, kinds: &[Role], order: Order) {
+    pub(crate) fn order_all(&self, kinds: &[Role], order: Order) {
         for kept in self.kept.lock().iter().filter(|kept| kinds.contains(&kept.kind)) {
             let _ = kept.orders.try_send(order);
         }

@@ -44,7 +44,7 @@ pub struct HostArgs {
 }
 
 impl HostArgs {
-    pub const fn is_follower(&self) -> bool {
+    pub(crate) const fn is_follower(&self) -> bool {
         self.flags.node_rank > 0
     }
 

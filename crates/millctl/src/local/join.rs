@@ -42,7 +42,7 @@ use millrace_proxy::{http_client, readiness_text};
 
 const DEFAULT_PORT: u16 = 7400;
 /// Children do not inherit it.
-pub const TOKEN_VARIABLE: &str = "MILLRACE_JOIN_TOKEN";
+pub(crate) const TOKEN_VARIABLE: &str = "MILLRACE_JOIN_TOKEN";
 const FILE: &str = "node.json";
 const VERSION: u32 = 1;
 const COPY_HINT: &str = "copy the model to this machine, and run `millctl join --model PATH`";
@@ -102,7 +102,7 @@ struct Membership {
 }
 
 /// `--listen` of the first machine.
-pub fn parse_listen(text: &str) -> Result<SocketAddr, String> {
+pub(crate) fn parse_listen(text: &str) -> Result<SocketAddr, String> {
     let address = parse_address(&with_port(text))?;
     if address.ip().is_unspecified() {
         return Err("give the address at which the other machines reach this one; `ip -brief address` lists them".into());

@@ -15,7 +15,7 @@ use crate::exit::Exit;
 /// In the cluster's directory, while the cluster runs.
 const FILE: &str = ".api-keys";
 /// vLLM's name, which only `serve` reads. Children do not inherit it.
-pub const KEY_VARIABLE: &str = "VLLM_API_KEY";
+pub(crate) const KEY_VARIABLE: &str = "VLLM_API_KEY";
 
 #[derive(Args, Clone, Debug)]
 pub struct KeyArgs {
@@ -58,7 +58,7 @@ impl KeyArgs {
         if is_empty_variable && matches!(&self.api_key[..], [key] if key.0.is_empty()) { &[] } else { &self.api_key }
     }
 
-    pub fn are_required(&self) -> bool {
+    pub(crate) fn are_required(&self) -> bool {
         !self.keys().is_empty() || self.api_key_file.is_some()
     }
 

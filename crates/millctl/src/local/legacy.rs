@@ -12,25 +12,25 @@ use crate::host::Host;
 use crate::running;
 
 /// A port that a server of 0.4.0 has left closed.
-pub struct GuardedPort {
+pub(crate) struct GuardedPort {
     pub dir: PathBuf,
     /// The file that stands in for the port's record.
     pub mark: PathBuf,
 }
 
 /// The default directories whose last server was of 0.4.0, and required keys on `port`.
-pub fn guards_of(port: u16) -> Vec<GuardedPort> {
+pub(crate) fn guards_of(port: u16) -> Vec<GuardedPort> {
     let dirs = running::own_dirs().into_iter().filter(|dir| port_guarded_by(dir) == Some(port));
     dirs.map(|dir| GuardedPort { mark: dir.join(AUTH_MARK), dir }).collect()
 }
 
 /// Whether `path` is a [`GuardedPort::mark`].
-pub fn is_mark(path: &Path) -> bool {
+pub(crate) fn is_mark(path: &Path) -> bool {
     path.ends_with(AUTH_MARK)
 }
 
 /// The port on which the last server in `dir` required keys, if that server was of 0.4.0.
-pub fn port_guarded_by(dir: &Path) -> Option<u16> {
+pub(crate) fn port_guarded_by(dir: &Path) -> Option<u16> {
     if Host::last_in(dir).is_some() {
         return None;
     }
@@ -38,7 +38,7 @@ pub fn port_guarded_by(dir: &Path) -> Option<u16> {
 }
 
 /// The last model of a directory that has recorded only its path. `fingerprint` is that of the model at `path`, which serves now.
-pub fn last_model(last_path: &Path, path: &Path, fingerprint: &str) -> LastModel {
+pub(crate) fn last_model(last_path: &Path, path: &Path, fingerprint: &str) -> LastModel {
     // No model has the empty fingerprint.
     let fingerprint = if last_path == path { fingerprint } else { "" };
     LastModel { version: VERSION, fingerprint: fingerprint.into(), pins: BTreeMap::new(), is_guessed: true }

@@ -47,7 +47,7 @@ impl Loading {
     }
 
     /// Shows a node's log line about its download. The time until a new one does not count as loading.
-    pub fn show_download(&mut self, line: String) {
+    pub(crate) fn show_download(&mut self, line: String) {
         // After the time, the level and the module.
         self.draw(line.split_once(": ").map_or(&line, |(_, message)| message));
         if line != self.download {

@@ -22,13 +22,13 @@ const ENGINE_CRATE: &str = "millrace_model";
 const SETUP_TARGETS: [&str; 2] = ["millrace_node::serve:", "millrace_node::serve::warnings:"];
 
 /// Ends the part of `log` that earlier starts wrote.
-pub fn mark_start(log: &Path) -> io::Result<()> {
+pub(crate) fn mark_start(log: &Path) -> io::Result<()> {
     let mut file = File::options().append(true).open(log)?;
     writeln!(file, "\n{START_LINE}")
 }
 
 /// Rotates `log` whenever it is too large. Never returns.
-pub async fn keep_bounded(log: PathBuf) {
+pub(crate) async fn keep_bounded(log: PathBuf) {
     loop {
         let path = log.clone();
         // A log that cannot be rotated now is tried again.
@@ -70,7 +70,7 @@ pub fn log_tail(log: &Path) -> String {
 }
 
 /// A node's warnings about its setup since the launcher started, each once.
-pub fn setup_warnings(log: &Path) -> Vec<String> {
+pub(crate) fn setup_warnings(log: &Path) -> Vec<String> {
     let bytes = std::fs::read(log).unwrap_or_default();
     let text = String::from_utf8_lossy(&bytes);
     let mut warnings = Vec::new();

@@ -65,7 +65,7 @@ impl Settings {
     }
 
     /// Whether the model at `path` has this model's config.
-    pub fn has_config_of(&self, path: &Path) -> bool {
+    pub(crate) fn has_config_of(&self, path: &Path) -> bool {
         let overrides = self.hf_overrides.as_ref().and_then(|json| json.parse().ok()).unwrap_or_default();
         Checkpoint::open_with(path, WeightFiles::Optional, &overrides)
             .is_ok_and(|model| Some(model.weightless_digest()) == self.config_digest)

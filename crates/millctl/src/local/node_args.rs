@@ -108,7 +108,7 @@ impl FromStr for Sizes {
 
 impl NodeArgs {
     /// Downloads the draft model or head, if there is one and it is named by its id.
-    pub fn fetch_draft_model(&mut self) -> Result<()> {
+    pub(crate) fn fetch_draft_model(&mut self) -> Result<()> {
         self.draft_model = self
             .draft_model
             .as_deref()
@@ -122,7 +122,7 @@ impl NodeArgs {
 
     /// Decides whether `--data-parallel-size` makes groups or replicas. A model that the node has yet to fetch is taken to have
     /// experts, and the node refuses it otherwise.
-    pub fn resolve_data_parallel(&mut self, model: &Path, requirements: &Requirements) -> Result<()> {
+    pub(crate) fn resolve_data_parallel(&mut self, model: &Path, requirements: &Requirements) -> Result<()> {
         if self.data_parallel_size.is_some() && self.forwarded.expert_parallel {
             self.shares_experts = !model.exists()
                 || Checkpoint::open_with(model, WeightFiles::Required, &requirements.overrides)?.spec().has_experts();
@@ -161,7 +161,7 @@ impl NodeArgs {
     }
 
     /// These flags without those that concern only the first model: its ranks, draft model and adapters.
-    pub fn for_other_model(&self) -> Self {
+    pub(crate) fn for_other_model(&self) -> Self {
         let one = Sizes { prefill: 1, decode: 1, both: false };
         let mut forwarded = self.forwarded.clone();
         forwarded.expert_parallel = false;
@@ -194,7 +194,7 @@ impl NodeArgs {
     }
 
     /// Whether the nodes may get their model from other nodes.
-    pub fn uses_peer_weights(&self) -> bool {
+    pub(crate) fn uses_peer_weights(&self) -> bool {
         !self.forwarded.words.iter().any(|word| word == "--no-peer-weights")
     }
 
@@ -208,7 +208,7 @@ impl NodeArgs {
     }
 
     /// Whether a parallel size was given for prefill nodes in particular.
-    pub fn names_both_sizes(&self) -> bool {
+    pub(crate) fn names_both_sizes(&self) -> bool {
         self.tensor_parallel_size.both
             || self.pipeline_parallel_size.both
             || self.data_parallel_size.is_some_and(|sizes| sizes.both)
@@ -221,7 +221,7 @@ impl NodeArgs {
     }
 
     /// As [`Self::flags`], where the last `others` of the nodes serve other models.
-    pub fn flags_with_other_models(
+    pub(crate) fn flags_with_other_models(
         &self,
         dir: &Path,
         nodes: &[(Role, &str)],
@@ -283,7 +283,7 @@ impl NodeArgs {
         flags.into_iter().flatten().chain(self.lora_modules.iter().map(adapter)).collect()
     }
 
-    pub const fn has_disk_cache(&self) -> bool {
+    pub(crate) const fn has_disk_cache(&self) -> bool {
         self.kv_disk_size.is_some()
     }
 

@@ -52,7 +52,7 @@ pub async fn wait(dir: &Path, find: impl Fn() -> Option<u32>) -> Result<()> {
 }
 
 /// A new name for a temporary directory in `parent`.
-pub fn temporary_dir(parent: &Path) -> PathBuf {
+pub(crate) fn temporary_dir(parent: &Path) -> PathBuf {
     parent.join(format!("{TEMPORARY_PREFIX}{:016x}", rand::random::<u64>()))
 }
 

@@ -163,7 +163,7 @@ impl Place {
     }
 
     /// Issues all certificates anew if they expire soon, and returns whether it did. The processes load changed files by themselves.
-    pub fn renew_certs(&self, now: SystemTime) -> Result<bool> {
+    pub(crate) fn renew_certs(&self, now: SystemTime) -> Result<bool> {
         // This one is issued first at a start, so no other is older.
         let (_, leaf) = Leaf::load(&self.file.admin_certs)?;
         let is_due = days_left(leaf.valid_until, now) < certs::RENEW_DAYS;

@@ -182,7 +182,7 @@ impl Guard {
     }
 
     /// The error for a state whose log turns out to lack `auth.required`.
-    pub fn setting_is_lost(&self) -> anyhow::Error {
+    pub(crate) fn setting_is_lost(&self) -> anyhow::Error {
         let message = format!("port {} required API keys, but the restored settings no longer have auth.required", self.port);
         Exit::Conflict.hinted(message, format!("to require a key, give --api-key or --api-key-file; {OPEN_HINT}"))
     }
@@ -231,7 +231,7 @@ pub fn requires_keys(dir: &Path) -> bool {
 }
 
 /// Records a change of `auth.required` in the cluster that runs in `dir`.
-pub fn record_setting(dir: &Path, address: SocketAddr, is_required: bool) -> Result<()> {
+pub(crate) fn record_setting(dir: &Path, address: SocketAddr, is_required: bool) -> Result<()> {
     let dir = dir.canonicalize().with_context(|| dir.display().to_string())?;
     let mark = dir.join(AUTH_MARK);
     if is_required {
@@ -253,7 +253,7 @@ pub fn record_setting(dir: &Path, address: SocketAddr, is_required: bool) -> Res
 }
 
 /// The ports that stay closed because of a server that ran in `dir`.
-pub fn ports_guarded_by(dir: &Path) -> BTreeSet<u16> {
+pub(crate) fn ports_guarded_by(dir: &Path) -> BTreeSet<u16> {
     let dir = dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
     let records = record_paths("").into_iter().filter_map(|path| load(&path));
     let guarded = records.filter(|record| record.dir == dir && record.is_guarded());

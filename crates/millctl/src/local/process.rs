@@ -27,7 +27,7 @@ pub const BACKOFF_MIN: Duration = Duration::from_millis(200);
 /// The longest wait before a restart, and the life after which a process counts as good.
 pub const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// Starts of a process that never served; then there is no sense in another.
-pub const STARTS_MAX: u32 = 3;
+pub(crate) const STARTS_MAX: u32 = 3;
 /// What a node logs when the cluster will never take it.
 const REFUSED: &str = "the cluster refuses";
 /// Time that a coordinator has to stop when asked; then it is killed.
@@ -118,7 +118,7 @@ impl State {
     }
 
     /// Where its health port has the metrics, for the end of a line; empty without one.
-    pub fn metrics_url(&self) -> String {
+    pub(crate) fn metrics_url(&self) -> String {
         self.health.map(|health| format!("  http://{health}/metrics")).unwrap_or_default()
     }
 }

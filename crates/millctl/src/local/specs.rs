@@ -12,7 +12,7 @@ use super::process::Spec;
 use super::{Place, UpArgs};
 use crate::cluster_file::{ClusterFile, CoordinatorEntry};
 
-pub struct Specs {
+pub(crate) struct Specs {
     args: UpArgs,
     settings: Settings,
     /// The folder of the binaries.

@@ -29,7 +29,7 @@ pub struct Claim {
 }
 
 /// The default directory; `None` for a temporary one.
-pub fn default_of(args: &UpArgs) -> Option<PathBuf> {
+pub(crate) fn default_of(args: &UpArgs) -> Option<PathBuf> {
     let address = args.address();
     let name = match args.listen.filter(|listen| listen.port() != 0) {
         _ if args.temporary_state || args.dir.is_some() => return None,
@@ -49,7 +49,7 @@ pub fn default_of(args: &UpArgs) -> Option<PathBuf> {
 /// The directory `name`, or `name@HOST` if another machine that shares the home directory holds that.
 ///
 /// The one that this host used last comes first. Otherwise any free one is taken, so that a renamed host keeps its keys.
-pub fn of_this_machine(name: &str) -> Option<PathBuf> {
+pub(crate) fn of_this_machine(name: &str) -> Option<PathBuf> {
     let host = Host::this();
     let mut dirs = running::own_dirs();
     dirs.retain(|dir| dir.file_name().is_some_and(|found| found.to_string_lossy().split('@').next() == Some(name)));

@@ -19,7 +19,7 @@ pub const SERVE: &[(&str, &str)] = &[
     ("config", "YAML file of flags and their values, as for vLLM"),
 ];
 
-pub const UP: &[(&str, &str)] = &[
+pub(crate) const UP: &[(&str, &str)] = &[
     MODEL,
     SERVED_MODEL_NAME,
     ("http", "Address of the API"),
@@ -31,7 +31,7 @@ pub const UP: &[(&str, &str)] = &[
     DEVICE,
 ];
 
-pub const JOIN: &[(&str, &str)] = &[
+pub(crate) const JOIN: &[(&str, &str)] = &[
     ("address", "The first machine's --listen address; needed only the first time"),
     ("token", "The token that the first machine printed"),
     ("role", "The node's role"),

@@ -56,7 +56,7 @@ pub(super) struct Output {
 }
 
 impl Row {
-    pub fn bad_line(line: usize, custom_id: Value, message: String) -> Box<Self> {
+    pub(crate) fn bad_line(line: usize, custom_id: Value, message: String) -> Box<Self> {
         let error = Some(Failure { code: "invalid_line".into(), message, line });
         Box::new(Self { id: format!("batch_req_line_{line}"), custom_id, response: None, error })
     }
@@ -81,7 +81,7 @@ impl Output {
         Ok(output)
     }
 
-    pub fn has_answer(&self, request: &Request) -> Result<bool> {
+    pub(crate) fn has_answer(&self, request: &Request) -> Result<bool> {
         let Some(id) = self.answered.get(&request.custom_id.to_string()) else { return Ok(false) };
         if *id != request.id {
             let Request { line, custom_id, .. } = request;

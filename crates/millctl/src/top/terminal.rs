@@ -23,7 +23,7 @@ pub enum Key {
 }
 
 /// The screen; the terminal is as before when it is dropped.
-pub struct Screen {
+pub(crate) struct Screen {
     before: Termios,
 }
 

@@ -35,7 +35,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Where requests go and how.
 #[derive(Args, Clone, Debug)]
-pub struct SendArgs {
+pub(crate) struct SendArgs {
     /// The server, http:// or https://
     #[arg(long, default_value = "http://127.0.0.1:8080", help_heading = "Sending and measuring")]
     pub url: String,
@@ -114,7 +114,7 @@ pub struct Once {
 impl Once {
     /// The plan as it is.
     #[must_use]
-    pub fn at_speed(speed: f64) -> Self {
+    pub(crate) fn at_speed(speed: f64) -> Self {
         Self { label: String::new(), speed, part: (0, 1), begin_unix_s: None, faults: vec![], site: None, golden: None }
     }
 }

@@ -7,9 +7,9 @@ use millrace_files::units::duration;
 /// Width of a plot.
 pub const WIDTH: f64 = 640.0;
 /// Height of a plot.
-pub const HEIGHT: f64 = 260.0;
+pub(crate) const HEIGHT: f64 = 260.0;
 /// Points of a line that are drawn; longer lines are thinned.
-pub const POINTS_MAX: usize = 2000;
+pub(crate) const POINTS_MAX: usize = 2000;
 const LEFT: f64 = 58.0;
 const RIGHT: f64 = 14.0;
 const TOP: f64 = 14.0;

@@ -7,9 +7,8 @@ use std::any::Any;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use millrace_checkpoint::{GrammarSubject, Matcher};
-use millrace_host::SHORTAGE_PREFIX;
-use millrace_types::engine::{MaskJob, Masker, TokenMask};
+use millrace_checkpoint::{GrammarError, GrammarSubject, Matcher};
+use millrace_types::engine::{MaskError, MaskJob, Masker, TokenMask};
 use millrace_types::ids::TokenId;
 use millrace_types::message::LogitsOptions;
 
@@ -38,7 +37,7 @@ pub(crate) fn masker(vocab: Vocabulary) -> Masker {
     })
 }
 
-fn masks(job: &mut MaskJob, vocab: &Vocabulary) -> Result<Vec<TokenMask>, String> {
+fn masks(job: &mut MaskJob, vocab: &Vocabulary) -> Result<Vec<TokenMask>, MaskError> {
     let began = Instant::now();
     // The options are not held while it works: the engine takes them as a sign that the sequence lives.
     let compile = || {
@@ -82,7 +81,7 @@ fn masks(job: &mut MaskJob, vocab: &Vocabulary) -> Result<Vec<TokenMask>, String
 }
 
 /// The masks of a finished job, once its CPU time is charged to its grammar.
-fn within_budget(job: &mut MaskJob, masks: Vec<TokenMask>) -> Result<Vec<TokenMask>, String> {
+fn within_budget(job: &mut MaskJob, masks: Vec<TokenMask>) -> Result<Vec<TokenMask>, MaskError> {
     let grammar = Grammar::of(&mut job.state.0)?;
     grammar.charge(job.cpu_us)?;
     if grammar.matcher.is_some() {
@@ -102,16 +101,16 @@ fn thread_cpu_us() -> Option<u64> {
 
 impl Grammar {
     /// Prescribed text gets the tokenizer's own tokens, so that the next turn hits it, unless the request has its own wishes for tokens.
-    pub(crate) fn compile(options: &LogitsOptions, vocab: &Vocabulary) -> Result<Self, String> {
+    pub(crate) fn compile(options: &LogitsOptions, vocab: &Vocabulary) -> Result<Self, MaskError> {
         let grammars = vocab.grammars.as_ref().ok_or("the model has no tokenizer")?;
         let lark = options.grammar.as_deref().unwrap_or_default();
         let names_tokens = !(options.logit_bias.is_empty() && options.allowed_tokens.is_empty() && options.bad_words.is_empty());
         let compiled = if names_tokens { grammars.compile_any_spelling(lark) } else { grammars.compile(lark) };
 
-        let matcher = match compiled.map_err(|error| error.to_string()) {
+        let matcher = match compiled {
             Ok(matcher) => Some(matcher),
             // A shortage is no fault of the grammar, and the client is told to try again.
-            Err(cause) if cause.starts_with(SHORTAGE_PREFIX) => return Err(GrammarSubject::of(lark).blame(&cause)),
+            Err(cause) if cause.is_shortage() => return Err(blame(&GrammarSubject::of(lark), &cause)),
             Err(cause) => {
                 excuse(&GrammarSubject::of(lark), &cause)?;
                 None
@@ -120,23 +119,23 @@ impl Grammar {
         Ok(Self { matcher, output: Vec::new(), spent_us: 0 })
     }
 
-    pub(crate) fn advance(&mut self, output: &[TokenId], vocab: &Vocabulary) -> Result<(), String> {
+    pub(crate) fn advance(&mut self, output: &[TokenId], vocab: &Vocabulary) -> Result<(), MaskError> {
         self.output.extend(output);
         for &token in output {
             self.matcher.take_if(|_| vocab.eos.contains(&token));
             let Some(matcher) = &mut self.matcher else { break };
             if let Err(error) = matcher.advance(token) {
-                self.give_up(&error.to_string())?;
+                self.give_up(&error)?;
             }
         }
         Ok(())
     }
 
-    pub(crate) fn mask(&mut self) -> Result<TokenMask, String> {
+    pub(crate) fn mask(&mut self) -> Result<TokenMask, MaskError> {
         let Some(matcher) = &mut self.matcher else { return Ok(TokenMask::Any) };
         match matcher.allowed() {
             Ok(allowed) => Ok(TokenMask::Only(allowed)),
-            Err(error) => self.give_up(&error.to_string()).map(|()| TokenMask::Any),
+            Err(error) => self.give_up(&error).map(|()| TokenMask::Any),
         }
     }
 
@@ -145,13 +144,13 @@ impl Grammar {
     }
 
     /// The scheduler has the same budget, but cannot tell whether a grammar is optional, or name a tool.
-    fn charge(&mut self, cpu_us: u64) -> Result<(), String> {
+    fn charge(&mut self, cpu_us: u64) -> Result<(), MaskError> {
         self.spent_us = self.spent_us.saturating_add(cpu_us);
-        MaskJob::check_budget(self.spent_us, self.output.len() as u64).or_else(|cause| self.give_up(&cause))
+        MaskJob::check_budget(self.spent_us, self.output.len() as u64).or_else(|cause| self.give_up(&GrammarError::Refused(cause)))
     }
 
     /// Leaves the rest of the output unconstrained, if the grammar is optional here.
-    fn give_up(&mut self, cause: &str) -> Result<(), String> {
+    fn give_up(&mut self, cause: &GrammarError) -> Result<(), MaskError> {
         if let Some(matcher) = &self.matcher {
             excuse(matcher.subject(), cause)?;
         }
@@ -167,12 +166,16 @@ impl Clone for Grammar {
 }
 
 /// Lets the failure of an optional grammar pass. For any other, the error is for the client.
-fn excuse(subject: &GrammarSubject, cause: &str) -> Result<(), String> {
+fn excuse(subject: &GrammarSubject, cause: &GrammarError) -> Result<(), MaskError> {
     if *subject != GrammarSubject::Optional {
-        return Err(subject.blame(cause));
+        return Err(blame(subject, cause));
     }
-    tracing::warn!(cause, "a call of a tool that is not strict goes on without its grammar");
+    tracing::warn!(%cause, "a call of a tool that is not strict goes on without its grammar");
     Ok(())
+}
+
+fn blame(subject: &GrammarSubject, cause: &GrammarError) -> MaskError {
+    MaskError { message: subject.blame(&cause.to_string()), is_shortage: cause.is_shortage() }
 }
 
 pub(super) fn allows(mask: &TokenMask, token: TokenId) -> bool {

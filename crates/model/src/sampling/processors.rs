@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
 
 use millrace_checkpoint::{Grammars, TextCodec};
-use millrace_types::engine::{RowOptions, TokenMask};
+use millrace_types::engine::{MaskError, RowOptions, TokenMask};
 use millrace_types::ids::{AttemptId, TokenId};
 use millrace_types::message::{LogitsOptions, Options, TOP_LOGPROBS_MAX};
 use millrace_types::sampling::Sampling;
@@ -84,7 +84,9 @@ impl Processor {
         let (options, sampling) = (&at.row.options.logits, at.sampling);
         let mask = match (at.mask, &options.grammar) {
             (Some(mask), _) => mask.clone(),
-            (None, Some(_)) => self.grammar_mask(options, vocab).map_err(|error| format!("structured output: {error}"))?,
+            (None, Some(_)) => {
+                self.grammar_mask(options, vocab).map_err(|error| format!("structured output: {}", error.message))?
+            }
             (None, None) => TokenMask::Any,
         };
         let mut edits = Edits { top: options.logprobs.map(|top| top.min(TOP_LOGPROBS_MAX)), ..Edits::default() };
@@ -139,7 +141,7 @@ impl Processor {
         }
     }
 
-    fn grammar_mask(&mut self, options: &LogitsOptions, vocab: &Vocabulary) -> Result<TokenMask, String> {
+    fn grammar_mask(&mut self, options: &LogitsOptions, vocab: &Vocabulary) -> Result<TokenMask, MaskError> {
         let grammar = match &mut self.grammar {
             Some(grammar) => grammar,
             none => none.insert(Grammar::compile(options, vocab)?),

@@ -238,12 +238,13 @@ mod tests {
 
     use super::*;
     use crate::lane::fragment::tests::packet;
-    use crate::socket::CappedSocket;
+    use crate::socket::{CappedSocket, listen};
 
     fn socket() -> Arc<dyn AsyncUdpSocket> {
         let mut config = quinn::EndpointConfig::default();
         config.max_udp_payload_size(DATAGRAM_MAX).unwrap();
-        fragmenting(CappedSocket::bind(([127, 0, 0, 1], 0).into(), DATAGRAM_MAX).unwrap(), &mut config, Arc::default())
+        let bound = listen(([127, 0, 0, 1], 0).into()).unwrap();
+        fragmenting(CappedSocket::wrap(bound, DATAGRAM_MAX).unwrap(), &mut config, Arc::default())
     }
 
     #[tokio::test]

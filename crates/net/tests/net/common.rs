@@ -10,7 +10,7 @@ use millrace_net::pki::{Authority, Identity};
 use millrace_types::identity::TenantKey;
 use millrace_types::ids::{AttemptId, Epoch, NodeId, ReplicaId, RequestId};
 use millrace_types::layout::{KvDtype, KvLayout, KvParts};
-use millrace_types::message::{Frame, Hello, ModelIdentity, Peer, Role, Ticket};
+use millrace_types::message::{Frame, Hello, LinkPurpose, ModelIdentity, Peer, Role, Ticket};
 use millrace_types::sampling::Sampling;
 use tempfile::TempDir;
 use tokio::sync::mpsc;
@@ -92,7 +92,7 @@ pub fn ticket(tokens: usize) -> Ticket {
 pub fn hello(endpoint: &Endpoint) -> Hello {
     let me = endpoint.me();
     let (cluster, name) = (me.cluster.clone(), me.name.clone());
-    Hello { cluster, name, instance: 7, node: NodeId(0), epoch: Epoch(0), model: Some(model()) }
+    Hello { cluster, name, instance: 7, node: NodeId(0), epoch: Epoch(0), model: Some(model()), purpose: LinkPurpose::Main }
 }
 
 pub fn target(endpoint: &Endpoint) -> Target {

@@ -22,6 +22,7 @@ fn messages() -> Vec<Frame> {
         node: NodeId(1),
         epoch: Epoch(2),
         model: Some(crate::common::model()),
+        purpose: LinkPurpose::Main,
     };
     let ops = vec![BlockOp::Stored(BlockHash([1; 16])), BlockOp::Evicted(BlockHash([2; 16]))];
     vec![

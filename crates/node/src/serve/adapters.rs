@@ -27,9 +27,8 @@ const REASON_CHARS_MAX: usize = 512;
 /// Gets the copies that the node lacks, until the node stops.
 pub(super) async fn fetch_copies(keeping: Arc<Keeping>, endpoint: Endpoint, hello: Hello, events: mpsc::Sender<Event>) {
     while !events.is_closed() {
-        if let Some(digest) = keeping.fetch_next(&endpoint, &hello).await {
-            let _ = events.send(Event::AdapterCopied(digest)).await;
-        }
+        let copied = keeping.fetch_next(&endpoint, &hello).await;
+        let _ = events.send(Event::AdapterCopies(copied)).await;
     }
 }
 

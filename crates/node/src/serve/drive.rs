@@ -40,6 +40,8 @@ const WAIT_MIN_US: u64 = 1_000;
 const LAST_WORD_WAIT_MAX: Duration = Duration::from_secs(1);
 /// The shortest time between two updates of the status that probes read.
 const STATUS_INTERVAL_US: u64 = 50_000;
+/// With more adapters left to copy, a node does not report its progress.
+const PENDING_REPORTED_MAX: usize = 64;
 /// The shortest time between two reports of the recent steps.
 const STEPS_INTERVAL_US: u64 = 2_000_000;
 /// The same for the tenants' stored KV.
@@ -113,7 +115,6 @@ impl Drive {
                 }
                 self.observer.sweep(&self.node);
                 self.engine_time.retain(|attempt| self.node.knows(attempt));
-                self.report_missing_adapters();
                 self.report_adapters();
                 self.report_group();
                 self.report_stall();
@@ -184,10 +185,13 @@ impl Drive {
         }
     }
 
-    fn report_missing_adapters(&mut self) {
-        let missing = self.keeping.missing();
-        if missing != self.details.missing_adapters {
-            self.details.missing_adapters = missing;
+    fn report_adapter_copies(&mut self) {
+        let Some(reported) = &mut self.details.adapter_copies else { return };
+        let report = self.keeping.report();
+        // A new node may have thousands of adapters to copy, and each report names all that remain.
+        let is_catching_up = report.changed_at == reported.changed_at && report.pending.len() > PENDING_REPORTED_MAX;
+        if report != *reported && !is_catching_up {
+            *reported = report;
             self.send_details();
         }
     }
@@ -339,9 +343,12 @@ impl Drive {
                 self.report_adapters();
                 NodeInput::AdapterLoaded(digest, result)
             }
-            Event::AdapterCopied(digest) => {
-                self.adapter_failures.loaded(Instant::now(), digest, None);
-                self.report_adapters();
+            Event::AdapterCopies(copied) => {
+                if let Some(digest) = copied {
+                    self.adapter_failures.loaded(Instant::now(), digest, None);
+                    self.report_adapters();
+                }
+                self.report_adapter_copies();
                 return Ok(());
             }
             Event::Gpu(gpu) => {

@@ -25,8 +25,8 @@ pub(super) enum Event {
     Gpu(Option<GpuDetails>),
     /// The load of an adapter has ended.
     AdapterLoaded(AdapterDigest, Option<AdapterFailure>),
-    /// The node has a copy of this adapter now, so an earlier failure to load it no longer counts.
-    AdapterCopied(AdapterDigest),
+    /// The node's copies of adapters may have changed. If so, this adapter has a new one.
+    AdapterCopies(Option<AdapterDigest>),
     /// Anything else, as the machine wants to hear it.
     Node(NodeInput),
 }

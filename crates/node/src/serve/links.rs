@@ -9,7 +9,7 @@ use millrace_scheduler::node::NodeInput;
 use millrace_types::address::HostPort;
 use millrace_types::ids::LinkNo;
 use millrace_types::ids::{Epoch, NodeId, ReplicaId};
-use millrace_types::message::{Frame, Hello, Peer, ProbeOrder, ReplicaAddress, Role};
+use millrace_types::message::{AdapterList, Frame, Hello, LinkPurpose, Peer, ProbeOrder, ReplicaAddress, Role};
 use tokio::sync::{mpsc, watch};
 
 use super::event::Event;
@@ -97,7 +97,14 @@ impl Links {
                 tokio::spawn(self.clone().probe(order, link.clone()));
                 continue;
             }
-            let Some(frame) = self.adapters.take_frame(frame, &link) else { continue };
+            let frame = match frame {
+                Frame::AdapterList(list) => {
+                    self.adapters.note_coordinator(&link);
+                    // The scheduler needs only the removals that are current, to drop their KV.
+                    Frame::AdapterList(AdapterList { removed: self.adapters.take_list(list), ..Default::default() })
+                }
+                other => other,
+            };
             if events.send(Event::Node(NodeInput::Frame(no, Box::new(frame)))).await.is_err() {
                 return;
             }
@@ -128,17 +135,18 @@ impl Links {
         };
         let hello = self.hello.borrow().clone();
         match Link::accept(connection, &hello).await {
-            Ok((link, receiver)) if matches!(link.peer().role, Role::Prefill | Role::Decode) => match offer {
-                _ if link.hello().is_for_probe() => self.probes.answer(link, receiver).await,
-                _ if link.hello().is_for_adapters() => self.adapters.serve(link, receiver).await,
-                _ if !link.hello().is_for_weights() => self.read(link, receiver, None).await,
-                Some(offer) => offer.serve(link, receiver).await,
-                None => link.close("this node offers no weights"),
+            Ok((link, receiver)) => match (link.peer().role, link.hello().purpose) {
+                (Role::Prefill | Role::Decode, LinkPurpose::Main) => self.read(link, receiver, None).await,
+                (Role::Prefill | Role::Decode, LinkPurpose::Probe) => self.probes.answer(link, receiver).await,
+                (Role::Prefill | Role::Decode, LinkPurpose::Weights) => match offer {
+                    Some(offer) => offer.serve(link, receiver).await,
+                    None => link.close("this node offers no weights"),
+                },
+                (Role::Prefill | Role::Decode | Role::Coordinator, LinkPurpose::Adapters) => {
+                    self.adapters.serve(link, receiver).await
+                }
+                (Role::Coordinator | Role::Admin, _) => link.close("a node accepts connections only from nodes"),
             },
-            Ok((link, receiver)) if link.peer().role == Role::Coordinator && link.hello().is_for_adapters() => {
-                self.adapters.serve(link, receiver).await;
-            }
-            Ok((link, _)) => link.close("a node accepts connections only from nodes"),
             // `millctl doctor` reads the certificate and hangs up.
             Err(LinkError::Closed { peer, .. }) if peer.role == Role::Admin => tracing::debug!(%peer, "certificate inspected"),
             Err(error) => tracing::warn!(%error, "connection refused after the handshake"),
@@ -253,7 +261,15 @@ mod tests {
     const PATIENCE: Duration = Duration::from_secs(60);
 
     fn hello(name: &str) -> Hello {
-        Hello { cluster: "demo".into(), name: name.into(), instance: 1, node: NodeId(0), epoch: Epoch(0), model: None }
+        Hello {
+            cluster: "demo".into(),
+            name: name.into(),
+            instance: 1,
+            node: NodeId(0),
+            epoch: Epoch(0),
+            model: None,
+            purpose: LinkPurpose::Main,
+        }
     }
 
     /// A replica that takes links and says nothing, for ever.

@@ -47,7 +47,7 @@ use millrace_scheduler::node::{Node, NodeSetup, RoleSetup};
 use millrace_types::address::HostPort;
 use millrace_types::engine::{Engine, EngineInfo, MemoryLimits};
 use millrace_types::ids::{Epoch, NodeId, ReplicaId, Time};
-use millrace_types::message::{Capabilities, Hello, Join, ModelIdentity, NodeDetails};
+use millrace_types::message::{Capabilities, Hello, Join, LinkPurpose, ModelIdentity, NodeDetails};
 use tokio::sync::{mpsc, watch};
 
 use self::compute::{Compute, Overlap};
@@ -141,7 +141,6 @@ impl Config {
             max_lora_rank: cache.as_ref().map_or(0, |cache| u32::try_from(cache.rank_max).unwrap_or(u32::MAX)),
             pipeline_depth: info.pipeline_depth,
             async_scheduling: info.schedules_async,
-            takes_options_ahead: true,
             takes_late_masks: info.takes_late_masks,
             step_timeout_us: self.step_timeout_us,
             shutdown_timeout_us: self.shutdown_timeout_us,
@@ -168,7 +167,7 @@ impl Config {
         warn_of_short_context(&node, &details);
         details.data_parallel = group.ranks.as_ref().map(|ranks| ranks.details());
         details.adapters = cache.iter().flat_map(|cache| cache.declared.clone()).collect();
-        details.copies_adapters = cache.is_some();
+        details.adapter_copies = cache.is_some().then(Default::default);
 
         let adapters = cache.map(|cache| adapters::AdapterWorkers::new(cache, self.adapter_copies, events_tx.clone()));
         let compute = Compute::start(engine, overlap, events_tx, self.by_layer).context("starting the engine's thread")?;
@@ -223,7 +222,8 @@ impl Config {
         let address = self.advertise.clone().unwrap_or(local.into()).to_string();
         let (instance, model, slots) = (rand::random(), self.model.clone(), self.batch.slots);
         let (node, epoch) = (NodeId::default(), Epoch::default());
-        let hello = Hello { cluster, name: name.clone(), instance, node, epoch, model: Some(model.clone()) };
+        let hello =
+            Hello { cluster, name: name.clone(), instance, node, epoch, model: Some(model.clone()), purpose: LinkPurpose::Main };
         Ok((hello, Join { name, role, address, instance, pid: std::process::id(), model, slots }))
     }
 }

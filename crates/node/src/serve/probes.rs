@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail};
-use millrace_types::message::{Frame, Hello, PROBE_MS_MAX, PathProbe, ProbeOrder, ProbeReport, ProbeTarget};
+use millrace_types::message::{Frame, Hello, LinkPurpose, PROBE_MS_MAX, PathProbe, ProbeOrder, ProbeReport, ProbeTarget};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -54,7 +54,7 @@ impl Probes {
     pub(super) async fn run(&self, order: ProbeOrder, hello: &Hello) -> ProbeReport {
         let path = match order.target {
             Some(target) => {
-                let hello = hello.for_probe();
+                let hello = hello.for_purpose(LinkPurpose::Probe);
                 tokio::select! {
                     biased;
                     () = starved() => None,
@@ -186,7 +186,15 @@ mod tests {
     use millrace_net::pki::Authority;
 
     fn hello(name: &str) -> Hello {
-        Hello { cluster: "demo".into(), name: name.into(), instance: 1, node: NodeId(1), epoch: Epoch(1), model: None }
+        Hello {
+            cluster: "demo".into(),
+            name: name.into(),
+            instance: 1,
+            node: NodeId(1),
+            epoch: Epoch(1),
+            model: None,
+            purpose: LinkPurpose::Main,
+        }
     }
 
     /// A prober, its target, the order for that, and the links that the target accepts.
@@ -219,7 +227,7 @@ mod tests {
     async fn probe(pair: &mut Pair) -> ProbeReport {
         let answer = async {
             let (link, receiver) = pair.accepted.recv().await.unwrap();
-            assert!(link.hello().is_for_probe());
+            assert_eq!(link.hello().purpose, LinkPurpose::Probe);
             pair.target.answer(link, receiver).await;
         };
         let hello = hello("p");

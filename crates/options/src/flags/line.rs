@@ -81,7 +81,7 @@ impl<'a> Line<'a> {
     }
 
     /// What is wrong with each value of the command's own flags. clap names only the first.
-    pub fn invalid_values(&self) -> Vec<String> {
+    pub(crate) fn invalid_values(&self) -> Vec<String> {
         let problem = |(name, value): &(String, String)| {
             let own = own(self.command, name)?;
             let alone = Arg::new("flag").long("flag").value_delimiter(own.get_value_delimiter());

@@ -18,8 +18,6 @@ use super::{Batch, Flight, Rank};
 #[derive(Debug, Default)]
 pub(super) struct Ahead {
     pub is_enabled: bool,
-    /// The engine takes rows with [`RowOptions::is_ahead`](millrace_types::engine::RowOptions::is_ahead).
-    pub takes_options: bool,
     /// The step in flight has had its one chance of a step ahead.
     pub is_decided: bool,
 }
@@ -29,11 +27,6 @@ impl Batch {
     /// call this after [`Self::enable_pipeline`].
     pub const fn enable_async_scheduling(&mut self) {
         self.ahead.is_enabled = self.depth == 1;
-    }
-
-    /// Lets a step ahead have sequences with logits processors ([`RowOptions::is_ahead`](millrace_types::engine::RowOptions::is_ahead)).
-    pub const fn allow_options_ahead(&mut self) {
-        self.ahead.takes_options = true;
     }
 
     /// Whether the next step would be one ahead.
@@ -86,9 +79,6 @@ impl Batch {
         let logits = &extras.options.logits;
         if extras.options.needs_engine() {
             return false;
-        }
-        if !self.ahead.takes_options {
-            return logits.is_plain();
         }
         !logits.needs_each_token_beside_grammar() && (logits.grammar.is_none() || self.late_masks.expects_mask(sequence))
     }

@@ -5,13 +5,12 @@
 
 use alloc::boxed::Box;
 use alloc::format;
-use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::any::Any;
 use core::panic::AssertUnwindSafe;
 
-use millrace_types::engine::{MaskJob, TokenMask};
+use millrace_types::engine::{MaskError, MaskJob, TokenMask};
 use millrace_types::ids::{Time, TokenId};
 use millrace_types::message::FailKind;
 
@@ -64,13 +63,13 @@ impl Grammar {
         self.latency_us.is_some_and(|latency_us| latency_us <= wait_us)
     }
 
-    /// Takes back a job of a sequence with `answered` output tokens. The error is for the client.
-    fn finish(&mut self, now: Time, job: MaskJob, answered: u32) -> Result<(), String> {
+    /// Takes back a job of a sequence with `answered` output tokens.
+    fn finish(&mut self, now: Time, job: MaskJob, answered: u32) -> Result<(), MaskError> {
         self.latency_us = self.asked.take().map(|asked| now.since(asked));
         (self.state, self.masks, self.draft) = (job.state, job.masks?, job.draft);
         self.draft.truncate(self.masks.len().checked_sub(1).ok_or("the grammar gave no token mask")?);
         (self.is_slow, self.spent_us) = (job.cpu_us >= SLOW_US, self.spent_us.saturating_add(job.cpu_us));
-        MaskJob::check_budget(self.spent_us, answered.into())
+        Ok(MaskJob::check_budget(self.spent_us, answered.into())?)
     }
 }
 
@@ -156,7 +155,8 @@ impl Sequence {
         // An attempt that ended can be asked for anew, with options of its own.
         let extras = self.extras.as_mut().filter(|extras| Arc::as_ptr(&extras.options) == job.options.as_ptr())?;
         let error = extras.grammar.as_mut()?.finish(now, job, answered).err()?;
-        Some(Failure { attempt: self.attempt, kind: FailKind::BadTicket, detail: format!("structured output: {error}") })
+        let kind = if error.is_shortage { FailKind::MemoryShortage } else { FailKind::BadTicket };
+        Some(Failure { attempt: self.attempt, kind, detail: format!("structured output: {}", error.message) })
     }
 
     /// The job for the masks after the newest token, and after each token of `draft`.

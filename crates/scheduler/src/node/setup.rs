@@ -53,8 +53,6 @@ pub struct NodeSetup {
     pub pipeline_depth: usize,
     /// [`EngineInfo::schedules_async`](millrace_types::engine::EngineInfo::schedules_async).
     pub async_scheduling: bool,
-    /// The engine takes rows with [`RowOptions::is_ahead`](millrace_types::engine::RowOptions::is_ahead).
-    pub takes_options_ahead: bool,
     /// [`EngineInfo::takes_late_masks`](millrace_types::engine::EngineInfo::takes_late_masks). The driver then handles
     /// [`NodeOutput::StepMasks`](super::NodeOutput::StepMasks).
     pub takes_late_masks: bool,
@@ -92,7 +90,6 @@ impl NodeSetup {
             max_lora_rank: 0,
             pipeline_depth: 1,
             async_scheduling: false,
-            takes_options_ahead: false,
             takes_late_masks: false,
             step_timeout_us: 0,
             shutdown_timeout_us: DRAIN_MAX_US,
@@ -124,7 +121,6 @@ impl Node {
             adapters_max,
             pipeline_depth,
             async_scheduling,
-            takes_options_ahead,
             takes_late_masks,
             step_timeout_us,
             shutdown_timeout_us,
@@ -141,9 +137,6 @@ impl Node {
         scheduler.enable_pipeline(pipeline_depth);
         if async_scheduling {
             scheduler.enable_async_scheduling();
-        }
-        if takes_options_ahead {
-            scheduler.allow_options_ahead();
         }
         if takes_late_masks {
             scheduler.allow_late_masks();

@@ -233,7 +233,7 @@ impl Node {
         match frame {
             Frame::Successor(successor, draining) if from_replica => self.on_successor(link, successor, draining),
             Frame::Successors(list) if from_replica => self.succession.on_successors(self.now, list),
-            Frame::AdaptersRemoved(adapters, _) if from_replica => self.batch.note_removed_adapters(adapters),
+            Frame::AdapterList(list) if from_replica => self.batch.note_removed_adapters(list.removed),
             Frame::Tenants(owners) if from_replica => self.with_stores(|stores, cx| stores.keep_tenants(cx, &owners)),
             Frame::StoragePolicy(policy) if from_replica => self.on_storage_policy(&policy),
             Frame::FetchRequest(request) if from_node && self.serving.is_new(request.fetch.id) => {

@@ -84,7 +84,6 @@ impl Rig {
     fn ahead() -> Self {
         let mut rig = Self::new(64);
         rig.batch.enable_async_scheduling();
-        rig.batch.allow_options_ahead();
         rig.batch.allow_late_masks();
         rig.add(constrained(steady(1, vec![1; 3], 50)));
         rig.add(Assignment::new(steady(2, vec![2; 3], 50)));

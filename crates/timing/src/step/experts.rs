@@ -33,7 +33,7 @@ pub(super) struct Round {
 }
 
 impl Experts {
-    pub fn add_layer(&mut self, moe: &Moe) {
+    pub(crate) fn add_layer(&mut self, moe: &Moe) {
         let matrices = moe.experts.iter().flat_map(|expert| [&expert.gate_up, &expert.down]);
         self.layers += 1.0;
         self.parameters = matrices.map(|linear| linear.rows() * linear.columns()).sum::<usize>() as f64;

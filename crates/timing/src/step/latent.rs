@@ -42,7 +42,7 @@ fn parameters(linear: &Linear) -> f64 {
 
 impl Latents {
     /// Adds a layer on one of `ranks`. False if the layer has another kind of attention.
-    pub fn add_layer(&mut self, layer: &Layer, ranks: f64, dtype: KvDtype) -> bool {
+    pub(crate) fn add_layer(&mut self, layer: &Layer, ranks: f64, dtype: KvDtype) -> bool {
         match &layer.mixer {
             Mixer::Mla(mla) if layer.window.is_none() => {
                 self.add_mla(mla, ranks);

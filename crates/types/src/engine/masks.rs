@@ -43,10 +43,31 @@ pub struct MaskJob {
     pub is_slow: bool,
     /// The masker's place in the grammar, as the sequence's last job left it.
     pub state: AssertUnwindSafe<Option<Box<dyn Any + Send + Sync>>>,
-    /// Result: the mask for the next token, and one after each leading token of `draft`. The error is for the client.
-    pub masks: Result<Vec<TokenMask>, String>,
+    /// Result: the mask for the next token, and one after each leading token of `draft`.
+    pub masks: Result<Vec<TokenMask>, MaskError>,
     /// Result: the CPU time that the masks took.
     pub cpu_us: u64,
+}
+
+/// Why a grammar cannot go on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MaskError {
+    /// For the client.
+    pub message: String,
+    /// The node lacks memory, which is no fault of the grammar.
+    pub is_shortage: bool,
+}
+
+impl From<String> for MaskError {
+    fn from(message: String) -> Self {
+        Self { message, is_shortage: false }
+    }
+}
+
+impl From<&str> for MaskError {
+    fn from(message: &str) -> Self {
+        String::from(message).into()
+    }
 }
 
 impl MaskJob {

@@ -5,11 +5,7 @@ use alloc::vec::Vec;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::{Hello, WeightsSource};
-use crate::ids::{Epoch, NodeId};
-
-/// The node number in the greeting of a link that is only for adapters' copies. No member has it.
-const SEEKS_ADAPTERS: NodeId = NodeId(u32::MAX - 2);
+use super::WeightsSource;
 
 /// Digest of an adapter's files. Nodes cache adapters by it, and it enters the block hashes.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -26,38 +22,46 @@ pub struct Adapter {
     pub digest: AdapterDigest,
 }
 
-/// What became of an order to copy an adapter's files. The reasons are for operators, and may contain paths.
-#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub enum AdapterCopy {
-    /// The node no longer needs the adapter's directory.
-    Kept,
-    /// The node can read the directory, but has no place for a copy.
-    NotKept(String),
-    /// The node cannot read the directory, or found other files in it.
-    Unreadable(String),
-}
-
-/// The adapters that were added to a node's model at run time.
+/// The adapters that were added to a node's model at run time. It alone decides which copies a node makes and deletes.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct AdapterList {
     /// The log index that the coordinator has applied. 0 says that it has yet to catch up, and that its list will follow.
     pub index: u64,
+    /// A log index at or after the last change of any adapter.
+    pub changed_at: u64,
     pub adapters: Vec<Adapter>,
+    /// The adapters that were removed since the last list on this link, whose copies and KV can go. They are named because a
+    /// folder of copies may serve other models and clusters too. One that is also in `adapters` has been added again.
+    pub removed: Vec<AdapterDigest>,
     /// The other nodes that may have copies.
     pub peers: Vec<WeightsSource>,
 }
 
-impl Hello {
-    /// The greeting of a link that is only for adapters' copies.
-    #[must_use]
-    pub fn for_adapters(&self) -> Self {
-        Self { node: SEEKS_ADAPTERS, epoch: Epoch(0), model: None, ..self.clone() }
-    }
+/// How far a node has followed its [`AdapterList`].
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub struct CopyReport {
+    /// [`AdapterList::changed_at`] of its newest list.
+    pub changed_at: u64,
+    /// The adapters of that list which it has yet to try.
+    pub pending: Vec<AdapterDigest>,
+    /// Those that it has tried, and of which it has no copy.
+    pub failures: Vec<CopyFailure>,
+}
 
-    /// Whether it is such a greeting.
-    #[must_use]
-    pub fn is_for_adapters(&self) -> bool {
-        (self.node, self.epoch) == (SEEKS_ADAPTERS, Epoch(0))
+/// Why a node has no copy of an adapter.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct CopyFailure {
+    pub digest: AdapterDigest,
+    /// The node can read the adapter's own directory, and serves it from there.
+    pub is_readable: bool,
+    /// For operators; it may contain paths.
+    pub reason: String,
+}
+
+impl CopyReport {
+    /// The adapters that the node cannot serve.
+    pub fn missing(&self) -> impl Iterator<Item = AdapterDigest> {
+        self.failures.iter().filter(|failure| !failure.is_readable).map(|failure| failure.digest)
     }
 }
 

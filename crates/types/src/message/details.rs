@@ -48,16 +48,14 @@ pub struct NodeDetails {
     pub context_flags: Vec<String>,
     /// See [`crate::engine::EngineInfo::tokenizer_content`].
     pub tokenizer_content: Option<[u8; 32]>,
-    /// The node answers [`Frame::CopyAdapter`](super::Frame::CopyAdapter).
-    pub copies_adapters: bool,
     /// See [`crate::engine::EngineInfo::sampling_defaults`].
     pub sampling_defaults: String,
     /// The nodes to which its newest link sends KV through shared memory, and not over QUIC.
     pub shared_memory_peers: Vec<String>,
     /// See [`crate::engine::EngineInfo::template_digest`].
     pub template_digest: Option<[u8; 32]>,
-    /// The listed adapters of which it has no copy.
-    pub missing_adapters: Vec<super::AdapterDigest>,
+    /// `None` if its engine has no adapters, so that it needs no list of them.
+    pub adapter_copies: Option<super::CopyReport>,
     /// The tenants that have the most KV in its storage tiers.
     pub stored_kv: Vec<StoredKv>,
     /// Its process has stood still lately, so a link that it lost says nothing about the network.

@@ -5,11 +5,11 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use super::{
-    Adapter, AdapterCopy, AdapterDigest, AdapterList, Assignment, AttemptFailed, CacheDigest, CacheOrder, CacheReport, CacheUse,
-    Delta, FailKind, FetchRequest, Fin, Granted, HandoverStats, Hello, Hits, ImageRequest, Join, Load, Migration, NodeDetails,
-    Offer, OpenTransfer, Precopy, ProbeOrder, ProbeReport, QueueReport, QueuedTurn, ReplicaAddress, Resumed, Role, RoleReport,
-    ScoredToken, SessionRank, SessionReport, ShortLoad, SnapshotPage, Source, StoragePolicy, Successor, TierLoad, Trial,
-    WeightsAnswer, WeightsQuery, Work, WorkDetails,
+    AdapterDigest, AdapterList, Assignment, AttemptFailed, CacheDigest, CacheOrder, CacheReport, CacheUse, Delta, FailKind,
+    FetchRequest, Fin, Granted, HandoverStats, Hello, Hits, ImageRequest, Join, Load, Migration, NodeDetails, Offer, OpenTransfer,
+    Precopy, ProbeOrder, ProbeReport, QueueReport, QueuedTurn, ReplicaAddress, Resumed, Role, RoleReport, ScoredToken, SessionRank,
+    SessionReport, ShortLoad, SnapshotPage, Source, StoragePolicy, Successor, TierLoad, Trial, WeightsAnswer, WeightsQuery, Work,
+    WorkDetails,
 };
 use crate::identity::Owner;
 use crate::ids::{AttemptId, BlockHash, Epoch, Generation, NodeId};
@@ -290,15 +290,7 @@ pub enum Frame {
     ProbeEcho(Vec<u8>),
 
     // Adapters.
-    /// From a coordinator to a node: no new request names these adapters, so their copies and KV can go. The number
-    /// is the log index that the coordinator has applied.
-    AdaptersRemoved(Vec<AdapterDigest>, u64),
-    /// From a coordinator: read this adapter's files, and keep a copy of them. The first number names the order, and the
-    /// second is the log index that the coordinator has applied.
-    CopyAdapter(u64, Adapter, u64),
-    /// The node's answer to the order of this number.
-    AdapterCopied(u64, AdapterCopy),
-    /// From a coordinator: the adapters of which the node must have copies.
+    /// From a coordinator: the adapters of which the node must have copies, and those that were removed.
     AdapterList(AdapterList),
     /// Asks a node or a coordinator for a piece of its copy of an adapter: the number of the file, and the offset.
     AdapterRead(AdapterDigest, u8, u64),
@@ -382,8 +374,6 @@ impl Frame {
             | Self::WeightsReady
             | Self::WeightsAnswer(..)
             | Self::Probe(..)
-            | Self::AdaptersRemoved(..)
-            | Self::CopyAdapter(..)
             | Self::AdapterList(..) => is_coordinator,
 
             Self::Join(..)
@@ -434,8 +424,7 @@ impl Frame {
             | Self::WeightsQuery(..)
             | Self::WeightsRead(..)
             | Self::Probed(..)
-            | Self::ProbeEcho(..)
-            | Self::AdapterCopied(..) => is_node,
+            | Self::ProbeEcho(..) => is_node,
         }
     }
 }

@@ -56,9 +56,36 @@ pub struct Hello {
     /// What the process serves; `None` for an operator's tool and a coordinator. Towards a coordinator, which gets the whole identity
     /// in [`Join`], a node puts [`crate::engine::EngineInfo::config_digest`] in `weights`.
     pub model: Option<ModelIdentity>,
+    /// What the dialer wants. The side that accepts says [`LinkPurpose::Main`].
+    pub purpose: LinkPurpose,
+}
+
+/// What a link is for.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LinkPurpose {
+    /// The work of the two roles: Raft, requests, KV or admin queries.
+    Main,
+    /// A node that lacks its model asks for it.
+    Weights,
+    /// A node or a coordinator asks for the files of an adapter.
+    Adapters,
+    /// A node measures the path to another, for `millctl doctor`.
+    Probe,
 }
 
 impl Hello {
+    /// The greeting of a node that has no model yet.
+    #[must_use]
+    pub const fn for_weights(cluster: String, name: String, instance: u128) -> Self {
+        Self { cluster, name, instance, node: NodeId(0), epoch: Epoch(0), model: None, purpose: LinkPurpose::Weights }
+    }
+
+    /// This process's greeting on a link that carries no KV, so that the peer may have another model.
+    #[must_use]
+    pub fn for_purpose(&self, purpose: LinkPurpose) -> Self {
+        Self { model: None, purpose, ..self.clone() }
+    }
+
     /// The Raft id that a coordinator sends as its `epoch`. It sends 0 while it has no log.
     #[must_use]
     pub fn replica(&self) -> Option<ReplicaId> {

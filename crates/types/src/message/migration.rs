@@ -31,7 +31,7 @@ pub enum Migration {
 impl Migration {
     /// Whether gateways send it. Nodes send the others.
     #[must_use]
-    pub const fn is_from_gateway(&self) -> bool {
+    pub(crate) const fn is_from_gateway(&self) -> bool {
         matches!(self, Self::Drain | Self::Relieve | Self::CopyTo(_) | Self::Withdraw)
     }
 }

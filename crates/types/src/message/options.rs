@@ -100,13 +100,7 @@ impl LogitsOptions {
         *self == Self::default()
     }
 
-    /// Whether only the host can tell what a token does to the choice of the next one.
-    #[must_use]
-    pub const fn needs_each_token(&self) -> bool {
-        self.grammar.is_some() || self.needs_each_token_beside_grammar()
-    }
-
-    /// [`Self::needs_each_token`], for another reason than a grammar.
+    /// Whether only the host can tell what a token does to the choice of the next one, for another reason than a grammar.
     #[must_use]
     pub const fn needs_each_token_beside_grammar(&self) -> bool {
         self.thinking.is_some() || !self.bad_words.is_empty() || self.processed_logprobs

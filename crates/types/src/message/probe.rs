@@ -4,29 +4,12 @@ use alloc::string::String;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::{Hello, Role};
-use crate::ids::{Epoch, NodeId};
+use super::Role;
 
-/// No node has this number before it has an epoch.
-const PROBES: NodeId = NodeId(u32::MAX - 1);
 /// A node ends a probe within this time.
 pub const PROBE_MS_MAX: u64 = 8_000;
 /// The most entries of [`NodeDetails::recent_steps`](super::NodeDetails::recent_steps) that are sent or read.
 pub const RECENT_STEPS_MAX: usize = 24;
-
-impl Hello {
-    /// The greeting of a link that is only for a probe.
-    #[must_use]
-    pub fn for_probe(&self) -> Self {
-        Self { node: PROBES, epoch: Epoch(0), model: None, ..self.clone() }
-    }
-
-    /// Whether it is such a greeting.
-    #[must_use]
-    pub fn is_for_probe(&self) -> bool {
-        (self.node, self.epoch) == (PROBES, Epoch(0))
-    }
-}
 
 /// A coordinator asks a node for a [`ProbeReport`].
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]

@@ -142,6 +142,8 @@ pub enum FailKind {
     FetchFailed,
     /// The engine has died in a step with this attempt, and the process ends.
     EngineDied,
+    /// The node lacks memory at the moment, such as for a grammar. The client may try again.
+    MemoryShortage,
 }
 
 /// An attempt that ended without its last token.

@@ -85,7 +85,7 @@ impl StepModel {
 
     /// What so many units add to a step.
     #[must_use]
-    pub const fn added_us(&self, units: u64) -> u64 {
+    pub(crate) const fn added_us(&self, units: u64) -> u64 {
         self.ps_per_unit.saturating_mul(units) / 1_000_000
     }
 

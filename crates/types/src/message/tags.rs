@@ -79,11 +79,8 @@ crate::kinds! {
     220 rev 1: (successors) => { Self::Successors(successors) }
     221 rev 1: (offer, session) => { Self::HistoryOffer(offer, session) }
     222 rev 1: (last, is_whole) => { Self::HistoryTaken(last, is_whole) }
-    227 rev 1: (order, outcome) => { Self::AdapterCopied(order, outcome) }
     231 rev 1: (is_standby) => { Self::Standby(is_standby) }
     260 rev 1: (list) => { Self::AdapterList(list) }
-    261 rev 1: (order, adapter, index) => { Self::CopyAdapter(order, adapter, index) }
-    262 rev 1: (digests, index) => { Self::AdaptersRemoved(digests, index) }
     263 rev 1: (digest, file, offset) => { Self::AdapterRead(digest, file, offset) }
     264 rev 1: (piece) => { Self::AdapterPiece(piece) }
     by Tagged;

@@ -1,31 +1,15 @@
-//! What a node that lacks its model asks coordinators and other nodes. It does so on links of their own ([`Hello::for_weights`]).
+//! What a node that lacks its model asks coordinators and other nodes. It does so on links of their own ([`super::LinkPurpose`]).
 
 use alloc::string::String;
 use alloc::vec::Vec;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::{Hello, Role};
-use crate::ids::{Epoch, NodeId};
+use super::Role;
+use crate::ids::Epoch;
 
 /// In [`Frame::WeightsRead`](super::Frame::WeightsRead): the manifest, not a piece.
 pub const WEIGHTS_MANIFEST: u32 = u32::MAX;
-/// No node has this number before it has an epoch.
-const SEEKS_WEIGHTS: NodeId = NodeId(u32::MAX);
-
-impl Hello {
-    /// The greeting of a link that is only for getting a model.
-    #[must_use]
-    pub const fn for_weights(cluster: String, name: String, instance: u128) -> Self {
-        Self { cluster, name, instance, node: SEEKS_WEIGHTS, epoch: Epoch(0), model: None }
-    }
-
-    /// Whether it is such a greeting.
-    #[must_use]
-    pub fn is_for_weights(&self) -> bool {
-        (self.node, self.epoch) == (SEEKS_WEIGHTS, Epoch(0))
-    }
-}
 
 /// Asks a coordinator who has a model.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]

@@ -62,8 +62,8 @@ impl StepTimes {
     pub const CONTEXT: usize = 2;
     pub const PROMPT: usize = 3;
     pub const TOKEN: usize = 4;
-    pub const PAIR: usize = 5;
-    pub const FIRST_KNOT: usize = 6;
+    pub(crate) const PAIR: usize = 5;
+    pub(crate) const FIRST_KNOT: usize = 6;
     /// Prompt tokens of a step at full speed.
     pub const FULL_TOKENS: usize = 2_048;
 

@@ -37,8 +37,8 @@ const WALLS: &[(&[&str], &[&str])] = &[
     (&["coordinator", "millctl", "millrace-proxy"], &["millrace-scheduler"]),
     // Policy changes often and these seldom, so a change of policy does not recompile them.
     (&["millrace-model", "millrace-checkpoint", "millrace-net"], &["millrace-scheduler", "millrace-cluster", "millrace-control"]),
-    // Telemetry needs no QUIC, and the transport needs neither telemetry nor flags.
-    (&["millrace-telemetry"], &["millrace-net"]),
+    // Telemetry and flags need no QUIC, and the transport needs neither.
+    (&["millrace-telemetry", "millrace-options"], &["millrace-net"]),
     (&["millrace-net"], &["millrace-options", "millrace-telemetry"]),
 ];
 /// Members that have LibTorch; all others must build without it.

@@ -19,7 +19,7 @@ use millrace_net::pki::{Authority, Identity};
 use millrace_net::shutdown::Shutdown;
 use millrace_types::ids::{Epoch, NodeId};
 use millrace_types::layout::KvDtype;
-use millrace_types::message::{Frame, Hello, Join, ModelIdentity, Role};
+use millrace_types::message::{Frame, Hello, Join, LinkPurpose, ModelIdentity, Role};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -164,7 +164,15 @@ impl Live {
         let identity = Identity::load(&certs).map_err(|error| error.to_string())?;
         let whom = Where { addr: self.quic, role: Role::Coordinator, name: None };
         let (cluster, name) = (CLUSTER.into(), name.into());
-        let hello = Hello { cluster, name, instance: self.inputs.into(), node: NodeId(0), epoch: Epoch(0), model: None };
+        let hello = Hello {
+            cluster,
+            name,
+            instance: self.inputs.into(),
+            node: NodeId(0),
+            epoch: Epoch(0),
+            model: None,
+            purpose: LinkPurpose::Main,
+        };
         self.runtime.block_on(async {
             let endpoint = Endpoint::bind("127.0.0.1:0".parse().expect("an address"), identity, EndpointConfig::default());
             let endpoint = endpoint.map_err(|error| error.to_string())?;

@@ -13,7 +13,7 @@ use millrace_net::lane::{Arriving, Lane};
 use millrace_net::link::{Link, LinkReceiver};
 use millrace_scheduler::transfer::SPAN_BYTES_MAX;
 use millrace_types::ids::{AttemptId, Epoch, Generation, NodeId};
-use millrace_types::message::{CellsHeader, Frame, Hello, Role};
+use millrace_types::message::{CellsHeader, Frame, Hello, LinkPurpose, Role};
 use tokio::runtime::Runtime;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
@@ -92,7 +92,7 @@ async fn hear(mut receiver: LinkReceiver, heard: mpsc::UnboundedSender<Frame>) {
 
 fn hello(endpoint: &Endpoint) -> Hello {
     let (cluster, name) = (endpoint.me().cluster.clone(), endpoint.me().name.clone());
-    Hello { cluster, name, instance: 1, node: NodeId(1), epoch: Epoch(1), model: None }
+    Hello { cluster, name, instance: 1, node: NodeId(1), epoch: Epoch(1), model: None, purpose: LinkPurpose::Main }
 }
 
 async fn send(bench: &Arc<Bench>, link: &Link) -> Result<()> {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use millrace_adapters::keeper::{Fetch, Fetched, Keeper, is_removed};
 use millrace_cluster::cluster::{AdapterChange, Entry, RegisteredAdapter};
 use millrace_types::ids::Time;
-use millrace_types::message::{Adapter, AdapterDigest, Frame};
+use millrace_types::message::{Adapter, AdapterDigest, CopyReport, Frame};
 
 use super::rollout::Rollout;
 use super::scenarios::small;
@@ -26,21 +26,14 @@ pub struct Copies {
     /// Each copy's stored log index.
     files: BTreeMap<AdapterDigest, u64>,
     fetch: Option<(Fetch, Time)>,
-    reported_missing: Vec<AdapterDigest>,
+    reported: CopyReport,
 }
 
 impl Copies {
     pub fn hear(&mut self, now: Time, frame: &Frame) {
-        match frame {
-            Frame::AdapterList(list) => self.keeper.on_list(now, list.clone()),
-            Frame::AdaptersRemoved(digests, index) => {
-                for digest in digests {
-                    if self.keeper.on_removed(digest, *index) {
-                        self.remove(digest, *index);
-                    }
-                }
-            }
-            _ => {}
+        let Frame::AdapterList(list) = frame else { return };
+        for digest in self.keeper.on_list(now, list.clone()) {
+            self.remove(&digest, list.index);
         }
     }
 
@@ -57,11 +50,11 @@ impl Copies {
 impl World {
     /// Begins or ends a pod's fetch, and reports what it lacks.
     pub(super) fn turn_copies(&mut self, pod: usize) {
-        let now = self.now;
+        let (now, has_directory) = (self.now, self.has_adapter_directory);
         let copies = &mut self.pods[pod].copies;
         if copies.fetch.is_none() {
             copies.fetch = copies.keeper.next_fetch(now).map(|fetch| {
-                let is_here = copies.files.contains_key(&fetch.adapter.digest);
+                let is_here = has_directory || copies.files.contains_key(&fetch.adapter.digest);
                 (fetch, now.after(if is_here { 0 } else { FETCH_US }))
             });
         }
@@ -77,7 +70,7 @@ impl World {
             copies.remove(&digest, fetch.wanted_at);
         }
 
-        if std::mem::replace(&mut copies.reported_missing, copies.keeper.missing()) != copies.reported_missing {
+        if std::mem::replace(&mut copies.reported, copies.keeper.report()) != copies.reported {
             let (_, details) = self.pods[pod].greeting();
             let links = self.links.iter().filter(|(_, ends)| ends.contains(&End::Pod(pod)));
             self.carry(End::Pod(pod), links.map(|(link, _)| (*link, Frame::NodeDetails(details.clone()))).collect());
@@ -87,25 +80,19 @@ impl World {
     fn fetch_result(&self, pod: usize, fetch: &Fetch) -> Fetched {
         let peers = self.pods.iter().filter(|other| fetch.peers.iter().any(|peer| peer.name == other.join.name));
         let mut sources = peers.clone().chain([&self.pods[pod]]).filter(|source| source.runs(self.now));
-        if sources.any(|source| source.copies.files.contains_key(&fetch.adapter.digest)) {
+        if self.has_adapter_directory || sources.any(|source| source.copies.files.contains_key(&fetch.adapter.digest)) {
             return Fetched::Kept;
         }
         if peers.clone().all(|peer| peer.runs(self.now)) { Fetched::Nowhere } else { Fetched::Failed("no answer".into()) }
     }
 
-    /// `millctl lora add` at the first coordinator, with its orders to copy before and after the entry.
+    /// `millctl lora add` at the first coordinator, after which the trainer deletes its directory.
     fn add_adapter(&mut self) {
         let adapter = Adapter::new("sql".into(), "/trainer".into(), DIGEST);
-        self.order_copies();
+        self.has_adapter_directory = true;
         self.change_adapters(AdapterChange::Add(RegisteredAdapter::new(None, MAIN.into(), adapter)));
-        self.order_copies();
-    }
-
-    fn order_copies(&mut self) {
-        let applied = self.coordinators().next().expect("a coordinator runs").replica.cluster().applied();
-        for pod in self.pods.iter_mut().filter(|pod| pod.join.model.name == MAIN) {
-            pod.copies.keep(DIGEST, applied);
-        }
+        self.has_adapter_directory = false;
+        assert_eq!(self.copies(), self.shape.nodes, "I33: a node has not copied a new adapter");
     }
 
     fn change_adapters(&mut self, change: AdapterChange) {

@@ -5,7 +5,7 @@ use millrace_scheduler::node::{Node, NodeInput, NodeOutput, NodeSetup};
 use millrace_types::engine::{SampledToken, StepOutput};
 use millrace_types::ids::LinkNo;
 use millrace_types::ids::Time;
-use millrace_types::message::{Frame, Hello, Join, ModelIdentity, NodeDetails, Role};
+use millrace_types::message::{Frame, Hello, Join, LinkPurpose, ModelIdentity, NodeDetails, Role};
 
 use super::adapters::Copies;
 use super::{CONFIG, STEP_US, rollout_name};
@@ -65,11 +65,18 @@ impl Pod {
     pub fn greeting(&self) -> (Hello, NodeDetails) {
         let (node, epoch) = self.machine.joined().unwrap_or_default();
         let model = Some(ModelIdentity { weights: CONFIG, ..self.join.model.clone() });
-        let hello = Hello { cluster: "sim".into(), name: self.join.name.clone(), instance: self.join.instance, node, epoch, model };
+        let hello = Hello {
+            cluster: "sim".into(),
+            name: self.join.name.clone(),
+            instance: self.join.instance,
+            node,
+            epoch,
+            model,
+            purpose: LinkPurpose::Main,
+        };
         let mut details = self.machine.details();
         details.rollout = rollout_name(self.weights());
-        details.copies_adapters = true;
-        details.missing_adapters = self.copies.keeper.missing();
+        details.adapter_copies = Some(self.copies.keeper.report());
         (hello, details)
     }
 

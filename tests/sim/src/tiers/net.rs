@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use millrace_scheduler::node::{NodeInput, PeerLink, SpanJob};
 use millrace_types::ids::LinkNo;
 use millrace_types::ids::{Epoch, ReplicaId, Time};
-use millrace_types::message::{Frame, Hello};
+use millrace_types::message::{Frame, Hello, LinkPurpose};
 
 use super::{Event, HOSTS, World};
 use crate::event::{Host, Life};
@@ -195,7 +195,15 @@ impl World {
         let place = &mut self.hosts[host];
         place.uplink = link;
         let (node, epoch) = place.node.as_ref().and_then(|node| node.machine.joined()).unwrap_or_default();
-        let hello = Hello { cluster: String::new(), name: name.into(), instance: place.instance, node, epoch, model: None };
+        let hello = Hello {
+            cluster: String::new(),
+            name: name.into(),
+            instance: place.instance,
+            node,
+            epoch,
+            model: None,
+            purpose: LinkPurpose::Main,
+        };
         self.tell(host, NodeInput::UplinkUp(ReplicaId(at as u64 + 1), link));
         self.coordinate(at, |machines, now| machines.connect(now, link, &hello, role));
         self.note_changed_links(at);

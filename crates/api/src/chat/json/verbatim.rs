@@ -20,7 +20,7 @@ impl JsonObject {
     }
 
     /// As `Parser::step`.
-    pub fn verbatim_value(&mut self, text: &str, context: &mut Context<'_>, out: &mut String) -> Option<usize> {
+    pub(crate) fn verbatim_value(&mut self, text: &str, context: &mut Context<'_>, out: &mut String) -> Option<usize> {
         let markup = GemmaMarkup { open: &self.open, key_reader: &self.key_reader };
         match self.verbatim.step(text, &markup, &mut self.keys, context)? {
             Piece::Value(bytes) => {

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use millrace_cluster::cluster::{Cluster, Node};
 use millrace_types::ids::{Epoch, NodeId};
-use millrace_types::message::{Adapter, AdapterList, Frame, NodeDetails, WeightsSource};
+use millrace_types::message::{Adapter, AdapterDigest, AdapterList, Frame, NodeDetails, WeightsSource};
 
 use super::NodeLink;
 
@@ -19,8 +19,8 @@ const SOURCE_BYTES_MAX: usize = 2048;
 pub(super) struct Adapters {
     takes_list: bool,
     lacks_copies: bool,
-    /// The log index up to which it has heard of removals.
-    removals_told: u64,
+    /// The adapters of its `--lora-modules`, which no removal concerns.
+    declared: Vec<AdapterDigest>,
     /// The log index of its last list, and when that was sent.
     listed: Option<(u64, Instant)>,
     /// It has had a list, so an empty one would be news.
@@ -29,8 +29,9 @@ pub(super) struct Adapters {
 
 impl Adapters {
     pub(super) fn hear(&mut self, details: &NodeDetails) {
-        self.takes_list = details.copies_adapters;
-        self.lacks_copies = !details.missing_adapters.is_empty();
+        self.takes_list = details.adapter_copies.is_some();
+        self.lacks_copies = details.adapter_copies.as_ref().is_some_and(|report| report.missing().next().is_some());
+        self.declared = details.adapters.iter().map(|adapter| adapter.digest).collect();
     }
 }
 
@@ -56,33 +57,15 @@ impl NodeLink {
         let list = self.adapter_list(&cluster, node);
         drop(cluster);
         self.adapters.listed = Some((list.index, now));
-        self.adapters.expects_list |= self.adapters.lacks_copies || !list.adapters.is_empty();
+        self.adapters.expects_list |= self.adapters.lacks_copies || !list.adapters.is_empty() || !list.removed.is_empty();
         if self.adapters.expects_list {
             self.send(Frame::AdapterList(list));
         }
     }
 
-    pub(super) fn send_removed_adapters(&mut self, epoch: Epoch) {
-        // The node's own adapters are exempt, and its details name them.
-        if !self.is_described {
-            return;
-        }
-        let cluster = self.shared.gateway.cluster.read();
-        let mut removed: Vec<_> = cluster.adapters_removed_since(self.adapters.removals_told).collect();
-        let index = cluster.applied();
-        drop(cluster);
-        self.adapters.removals_told = index;
-
-        if !removed.is_empty() {
-            let declared = self.shared.gateway.nodes.details(&self.who.name, epoch).unwrap_or_default().adapters;
-            removed.retain(|digest| declared.iter().all(|adapter| adapter.digest != *digest));
-            self.send(Frame::AdaptersRemoved(removed, index));
-        }
-    }
-
     /// An adapter from the Hub needs no copy, since its commit does not change.
     fn adapter_list(&self, cluster: &Cluster, node: &Node) -> AdapterList {
-        let mut list = AdapterList { index: cluster.applied(), ..Default::default() };
+        let mut list = AdapterList { index: cluster.applied(), changed_at: cluster.adapters_changed(), ..Default::default() };
         let model = self.served_name(node);
         let copied =
             cluster.adapters().iter().filter(|each| Some(each.model.as_str()) == model && each.adapter.source.starts_with('/'));
@@ -91,10 +74,21 @@ impl NodeLink {
             list.adapters.push(Adapter::new(name.clone(), source.to_owned(), *digest));
         }
 
+        list.removed = self.removed_adapters(cluster, &list.adapters);
         if !list.adapters.is_empty() {
             list.peers = self.adapter_peers(cluster, node);
         }
         list
+    }
+
+    /// The removals since the last list, without those of files that are still served and not `listed`.
+    fn removed_adapters(&self, cluster: &Cluster, listed: &[Adapter]) -> Vec<AdapterDigest> {
+        let told = self.adapters.listed.map_or(0, |(index, _)| index);
+        let is_listed = |digest: &AdapterDigest| listed.iter().any(|adapter| adapter.digest == *digest);
+        let is_served = |digest: &AdapterDigest| {
+            self.adapters.declared.contains(digest) || cluster.adapters().iter().any(|each| each.adapter.digest == *digest)
+        };
+        cluster.adapters_removed_since(told).filter(|digest| is_listed(digest) || !is_served(digest)).collect()
     }
 
     /// The oldest nodes of the model are the likeliest to have copies. One that has no link here may have them too.

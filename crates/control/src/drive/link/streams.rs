@@ -46,7 +46,7 @@ impl Streams {
     }
 
     /// The newest token of each stream that is due, with its arrival and its node.
-    pub fn take_due(&mut self, now: Instant) -> Vec<(Instant, NodeId, TokenOut)> {
+    pub(crate) fn take_due(&mut self, now: Instant) -> Vec<(Instant, NodeId, TokenOut)> {
         let mut due = Vec::new();
         self.0.retain(|_, stream| {
             let is_silent = now >= stream.heard + SILENCE_MAX;

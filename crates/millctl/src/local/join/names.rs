@@ -35,7 +35,7 @@ impl Names {
     }
 
     /// The one of `names` that was granted to this key, in any role.
-    pub fn granted_to<'a>(&self, key: &str, names: &'a [String]) -> Option<&'a String> {
+    pub(crate) fn granted_to<'a>(&self, key: &str, names: &'a [String]) -> Option<&'a String> {
         names.iter().find(|name| self.nodes.get(*name).is_some_and(|owner| owner.key == key))
     }
 

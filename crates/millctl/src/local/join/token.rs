@@ -23,7 +23,7 @@ use crate::output::{Shape, write_out};
 use crate::servers::{Access, LocalServer};
 use crate::table::{Column, Page, column};
 
-pub const DEFAULT_TTL: Duration = Duration::from_secs(24 * 3600);
+pub(crate) const DEFAULT_TTL: Duration = Duration::from_secs(24 * 3600);
 const TTL_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 /// How long an expired token is remembered, so that its user is told that it expired.
 const KEPT_FOR: Duration = Duration::from_secs(7 * 24 * 3600);

@@ -30,7 +30,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(15);
 const LINE_BYTES_MAX: u64 = 64 << 10;
 
 #[derive(Serialize, Deserialize)]
-pub struct Greeting {
+pub(crate) struct Greeting {
     pub millrace_join: u32,
     /// DER in Base64.
     pub ca: String,
@@ -48,7 +48,7 @@ pub struct Request {
 
 impl Request {
     /// Whether it asks for the role and name that `welcome` gave.
-    pub fn is_for(&self, welcome: &Welcome) -> bool {
+    pub(crate) fn is_for(&self, welcome: &Welcome) -> bool {
         self.role == welcome.role && self.name.as_ref() == Some(&welcome.name)
     }
 }

@@ -6,7 +6,7 @@ use millrace_checkpoint::Checkpoint;
 use millrace_checkpoint::hub::peers::{Holder, PIECE_BYTES};
 use millrace_types::ids::{Epoch, NodeId};
 use millrace_types::layout::KvDtype;
-use millrace_types::message::{Frame, Role, WEIGHTS_MANIFEST};
+use millrace_types::message::{Frame, LinkPurpose, Role, WEIGHTS_MANIFEST};
 use tokio::sync::Barrier;
 
 use super::fetch::WINDOW_PIECES;
@@ -54,7 +54,15 @@ impl Cluster {
     fn source(&self, name: &str, conduct: Conduct, together: &Arc<Barrier>) -> (WeightsSource, Arc<AtomicUsize>) {
         let own = endpoint(&self.authority, self.dir.path(), Role::Decode, name);
         let source = WeightsSource::new(name.into(), Epoch(1), Role::Decode, own.local_addr().unwrap().to_string());
-        let hello = Hello { cluster: "demo".into(), name: name.into(), instance: 1, node: NodeId(1), epoch: Epoch(1), model: None };
+        let hello = Hello {
+            cluster: "demo".into(),
+            name: name.into(),
+            instance: 1,
+            node: NodeId(1),
+            epoch: Epoch(1),
+            model: None,
+            purpose: LinkPurpose::Main,
+        };
         let (holder, asked, together) = (Holder::open(&self.model).unwrap(), Arc::new(AtomicUsize::new(0)), together.clone());
         let count = asked.clone();
         tokio::spawn(async move {

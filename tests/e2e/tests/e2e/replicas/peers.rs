@@ -13,7 +13,7 @@ use millrace_net::link::{Link, LinkReceiver};
 use millrace_net::pki::Identity;
 use millrace_types::ids::{BlockHash, Epoch, NodeId};
 use millrace_types::layout::KvDtype;
-use millrace_types::message::{BlockOp, Delta, Frame, Hello, Join, Load, ModelIdentity, Role};
+use millrace_types::message::{BlockOp, Delta, Frame, Hello, Join, LinkPurpose, Load, ModelIdentity, Role};
 use serde_json::{Value, json};
 
 /// Replicas that a cluster begins with.
@@ -197,7 +197,15 @@ impl Peer {
 }
 
 pub fn hello(endpoint: &Endpoint, instance: u128, model: Option<ModelIdentity>) -> Hello {
-    Hello { cluster: CLUSTER.into(), name: endpoint.me().name.clone(), instance, node: NodeId(0), epoch: Epoch(0), model }
+    Hello {
+        cluster: CLUSTER.into(),
+        name: endpoint.me().name.clone(),
+        instance,
+        node: NodeId(0),
+        epoch: Epoch(0),
+        model,
+        purpose: LinkPurpose::Main,
+    }
 }
 
 pub fn join(name: &str, role: Role, instance: u128, model: ModelIdentity) -> Join {
