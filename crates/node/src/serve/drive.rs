@@ -277,7 +277,7 @@ impl Drive {
         });
     }
 
-    /// The process's monotonic clock, in the units of `core`.
+    /// The process's monotonic clock, in the scheduler's units.
     fn now(&self) -> Time {
         Time(self.began.elapsed().as_micros() as u64)
     }
