@@ -74,7 +74,7 @@ demo_programs := millctl coordinator prefill-node decode-node
 # A first build takes about 30 CPU minutes at 2 GHz, and its longest chain of crates about 6.
 demo-estimate:
 	@minutes=$$((30 / $$(nproc))); minutes=$$((minutes < 6 ? 6 : minutes)); \
-	echo "demo: a first run downloads 820 MB and compiles for about $$((minutes / 2)) to $$minutes minutes on $$(nproc) cores."; \
+	echo "demo: a first run downloads 840 MB and compiles for about $$((minutes / 2)) to $$minutes minutes on $$(nproc) cores."; \
 	echo "demo: later runs compile only what has changed, and the demo itself takes about a minute."
 
 demo: $(if $(BIN),,demo-estimate setup) ## build, run a whole cluster on this machine and talk to it (DEMO_ARGS=; BIN=a folder of built programs)
@@ -92,10 +92,10 @@ endif
 	@# Nodes that measured for themselves whether LibTorch multiplies could round differently, and the demo compares two answers to the letter.
 	MILLRACE_LIBTORCH_ABOVE=never "$(tested)/millctl" demo --model '$(demo_model)' $(DEMO_ARGS)
 
-setup: ## fetch LibTorch and the demo's model (once; 820 MB)
+setup: ## fetch LibTorch and the demo's model (once; 840 MB)
 	@$(fetch)
 
-setup-cuda: ## also fetch the CUDA libraries (2.8 GB; needs NVIDIA driver 580 or newer)
+setup-cuda: ## also fetch the CUDA libraries (3.2 GB; needs NVIDIA driver 580 or newer)
 	@$(fetch) --cuda
 
 setup-q4: #- fetch LibTorch and the same model in 4 bits, for tests and benchmarks (90 MB more)
@@ -117,7 +117,7 @@ dist: programs ## write a relocatable archive of the programs and LibTorch to di
 wheel: programs #- write a wheel of the programs to dist/; it takes LibTorch from the `torch` package
 	MILLRACE_BIN="$$(realpath "$(bin)")" python3 -m pip wheel --no-deps --wheel-dir dist .
 
-wheel-cuda: #- write the wheel's `cuda` extra, with vLLM's kernels and the NCCL backend, to dist/ (fetches 2.8 GB once)
+wheel-cuda: #- write the wheel's `cuda` extra, with vLLM's kernels and the NCCL backend, to dist/ (fetches 3.2 GB once)
 	python3 deploy/fetch.py cuda
 	python3 -m pip wheel --no-deps --wheel-dir dist ./deploy/wheel/cuda
 
@@ -255,7 +255,7 @@ test-nfs: tested-programs #- run shared storage on NFS 4.2 and on mounts that va
 	tests/nfs/install-tools
 	MILLRACE_BIN="$(tested)" tests/nfs/run $(selected)
 
-test-cuda: setup-cuda tested-programs #- run the CUDA engine on a mock driver and a null device (fetches 2.8 GB once; TESTS=, LARGE=1)
+test-cuda: setup-cuda tested-programs #- run the CUDA engine on a mock driver and a null device (fetches 3.2 GB once; TESTS=, LARGE=1)
 	cargo build --profile $(PROFILE) --workspace --example steps
 	MILLRACE_BIN="$(tested)" MILLRACE_STEPS="$(built)/examples/steps" LARGE=$(LARGE) $(unittest) discover -v -s tests/cuda $(selected)
 
@@ -296,7 +296,7 @@ check-rust: setup #- rustfmt and clippy
 
 check-arm: #- type-check and lint the ARM kernels (installs a toolchain for aarch64 once)
 	tests/arm/install-tools
-	. '$(cache)/aarch64/env' && "$${CARGO_CLIPPY:-cargo-clippy}" clippy --profile local -p millrace-simd --all-targets -- -D warnings
+	. '$(cache)/aarch64/env' && "$${CARGO_CLIPPY:-cargo-clippy}" clippy --ignore-rust-version --profile local -p millrace-simd --all-targets -- -D warnings
 
 audit: #- check Cargo.lock against the RustSec advisories; exceptions are in .cargo/audit.toml (needs the network; AUDIT_ARGS=...)
 	@cargo audit --version >/dev/null 2>&1 || { echo "audit: cargo-audit is missing: cargo install --locked cargo-audit" >&2; exit 1; }

@@ -6,15 +6,15 @@ come out of Python wheels, from whatever index pip is configured to use. Nothing
 standard library is needed, and pip when a wheel has to be downloaded.
 
 What it makes, under the cache (`~/.cache/millrace`):
-  libtorch-2.11.0-cpu/                  include/ and lib/, without the CUDA libraries
-  libtorch-2.11.0-cuda/                 the same build with its CUDA libraries (`cuda`); nodes find it here
+  libtorch-2.16.0-cpu/                  include/ and lib/, without the CUDA libraries
+  libtorch-2.16.0-cuda/                 the same build with its CUDA libraries (`cuda`); nodes find it here
                                         with libmillrace_nccl.so, compiled here, which nodes with several GPUs need
   vllm-kernels-0.32.0/                  vLLM's compiled Marlin, routing and FlashAttention kernels (`cuda`)
   models/smollm2-135m-instruct/         a small instruct model, for the demo
   models/smollm2-135m-instruct.gguf     the same in 4 bits, for tests and benchmarks (`--models smollm2-q4_1`)
   models/gpt2/                          for tests and `make cached` (`--models gpt2`)
   models/smolvlm-256m-instruct/         for tests of images (`--models smolvlm`)
-  nvrtc-13.0/                           compiles the CUDA kernels in tests; needs no GPU (`--nvrtc`)
+  nvrtc-13.2/                           compiles the CUDA kernels in tests; needs no GPU (`--nvrtc`)
   manifests/                            size and sha256 of every file above
   dl/                                   files under way, or put there by hand
 and in the checkout `.cargo/libtorch.toml`, which tells Cargo where LibTorch is.
@@ -65,112 +65,112 @@ class Product:
     override: str = "MILLRACE_MODEL"  # the variable that makes this product unnecessary
 
 
-# The wheels of each architecture, with size and sha256. PyTorch 2.11.0 pins the versions of NVIDIA's.
+# The wheels of each architecture, with size and sha256. PyTorch 2.16.0 pins the versions of NVIDIA's.
 WHEELS = {
-    "torch-2.11.0-cp311-cp311-manylinux_2_28_x86_64.whl": (
-        530_604_548, "7aa2f9bbc6d4595ba72138026b2074be1233186150e9292865e04b7a63b8c67a",
+    "torch-2.16.0-cp311-cp311-manylinux_2_28_x86_64.whl": (
+        547_148_513, "0e50a896653ab77ee572147f240692a7917c12ee4834c94c83592ef5767cce55",
     ),
-    "nvidia_cuda_runtime-13.0.96-py3-none-manylinux2014_x86_64.manylinux_2_17_x86_64.whl": (
-        2_243_632, "7f82250d7782aa23b6cfe765ecc7db554bd3c2870c43f3d1821f1d18aebf0548",
+    "nvidia_cuda_runtime-13.2.86-py3-none-manylinux2014_x86_64.manylinux_2_17_x86_64.whl": (
+        2_323_576, "3498247680dfddce31bad102af7e3e26fc795342a3cac64722bb0fa95e7f60f0",
     ),
-    "nvidia_cuda_cupti-13.0.85-py3-none-manylinux_2_25_x86_64.whl": (
-        10_715_597, "4eb01c08e859bf924d222250d2e8f8b8ff6d3db4721288cf35d14252a4d933c8",
+    "nvidia_cuda_cupti-13.2.86-py3-none-manylinux_2_25_x86_64.whl": (
+        11_988_600, "8fa29f15dd8336181f961764d9d95236fc6b931dd0c8fcf8cd70aab0c310b586",
     ),
-    "nvidia_cuda_nvrtc-13.0.88-py3-none-manylinux2010_x86_64.manylinux_2_12_x86_64.whl": (
-        90_215_200, "ad9b6d2ead2435f11cbb6868809d2adeeee302e9bb94bcf0539c7a40d80e8575",
+    "nvidia_cuda_nvrtc-13.2.86-py3-none-manylinux2010_x86_64.manylinux_2_12_x86_64.whl": (
+        47_018_468, "8111c5130e967b78222ea2124145f8efe9ce201b752b2579a2513100a53be1c5",
     ),
-    "nvidia_cublas-13.1.0.3-py3-none-manylinux_2_27_x86_64.whl": (
-        423_133_236, "ee8722c1f0145ab246bccb9e452153b5e0515fd094c3678df50b2a0888b8b171",
+    "nvidia_cublas-13.4.3.11-py3-none-manylinux_2_27_x86_64.whl": (
+        404_880_902, "56682374ec2a1c386b20308a834ebb346c438db29db143e6e75b70b1b0009eea",
     ),
-    "nvidia_cudnn_cu13-9.19.0.56-py3-none-manylinux_2_27_x86_64.whl": (
-        366_066_321, "d20e1734305e9d68889a96e3f35094d733ff1f83932ebe462753973e53a572bf",
+    "nvidia_cudnn_cu13-9.28.1.4-py3-none-manylinux_2_27_x86_64.whl": (
+        516_817_937, "a54f205b1db1f2895d99f398754db1369816f0569dd459731f925635cf7b65ec",
     ),
-    "nvidia_cufft-12.0.0.61-py3-none-manylinux2014_x86_64.manylinux_2_17_x86_64.whl": (
-        214_085_489, "6c44f692dce8fd5ffd3e3df134b6cdb9c2f72d99cf40b62c32dde45eea9ddad3",
+    "nvidia_cufft-12.2.0.57-py3-none-manylinux2014_x86_64.manylinux_2_17_x86_64.whl": (
+        218_258_101, "34da27fadf3979b0b042c43823f0530be8408b86df31ee0108e1ca0b621d4ef6",
     ),
-    "nvidia_cufile-1.15.1.6-py3-none-manylinux2014_x86_64.manylinux_2_17_x86_64.whl": (
-        1_223_672, "08a3ecefae5a01c7f5117351c64f17c7c62efa5fffdbe24fc7d298da19cd0b44",
+    "nvidia_cufile-1.17.1.22-py3-none-manylinux_2_27_x86_64.whl": (
+        1_387_670, "87feaf8c3ad20d3d03a01933181801ff6892bace5c8f0b1e4b48f319d3e62d36",
     ),
-    "nvidia_curand-10.4.0.35-py3-none-manylinux_2_27_x86_64.whl": (
-        59_544_258, "1aee33a5da6e1db083fe2b90082def8915f30f3248d5896bcec36a579d941bfc",
+    "nvidia_curand-10.4.2.66-py3-none-manylinux_2_27_x86_64.whl": (
+        59_954_122, "9bb3796a2f6223454b2e326e3d7572c1500cfa4d629de827676b4eeecd30ab0c",
     ),
-    "nvidia_cusolver-12.0.4.66-py3-none-manylinux_2_27_x86_64.whl": (
-        200_941_980, "0a759da5dea5c0ea10fd307de75cdeb59e7ea4fcb8add0924859b944babf1112",
+    "nvidia_cusolver-12.2.0.11-py3-none-manylinux_2_27_x86_64.whl": (
+        227_913_465, "fab5778f6769947389a1a6abc07e635576825a08c0ffc68c3ae7f1392c794b42",
     ),
-    "nvidia_cusparse-12.6.3.3-py3-none-manylinux2014_x86_64.manylinux_2_17_x86_64.whl": (
-        145_942_937, "2b3c89c88d01ee0e477cb7f82ef60a11a4bcd57b6b87c33f789350b59759360b",
+    "nvidia_cusparse-12.7.10.12-py3-none-manylinux2014_x86_64.manylinux_2_17_x86_64.whl": (
+        150_999_307, "25907c75e4db1581685f06f61cc6cdecc04611765516a52373e0a18ebd69fa00",
     ),
-    "nvidia_cusparselt_cu13-0.8.0-py3-none-manylinux2014_x86_64.whl": (
-        169_884_119, "25e30a8a7323935d4ad0340b95a0b69926eee755767e8e0b1cf8dd85b197d3fd",
+    "nvidia_cusparselt_cu13-0.8.1.post1-py3-none-manylinux2014_x86_64.whl": (
+        170_148_641, "0dd8522d704f8181f5fa60b14e350495096bc53990749b7685e82262ac53b48c",
     ),
-    "nvidia_nccl_cu13-2.28.9-py3-none-manylinux_2_18_x86_64.whl": (
-        196_493_177, "e4553a30f34195f3fa1da02a6da3d6337d28f2003943aa0a3d247bbc25fefc42",
+    "nvidia_nccl_cu13-2.32.3-py3-none-manylinux_2_27_x86_64.whl": (
+        305_100_071, "1459723080ac889d73a26edfa3e04383a7928ab31ac8f0ec43b3ea9548b04ff3",
     ),
-    "nvidia_nvjitlink-13.0.88-py3-none-manylinux2010_x86_64.manylinux_2_12_x86_64.whl": (
-        40_713_933, "13a74f429e23b921c1109976abefacc69835f2f433ebd323d3946e11d804e47b",
+    "nvidia_nvjitlink-13.2.86-py3-none-manylinux2010_x86_64.manylinux_2_12_x86_64.whl": (
+        41_370_546, "285a9cead9924391588d794400bdd7e8f9d1a277a7d78ed79acfa0ea702a14dd",
     ),
-    "nvidia_nvshmem_cu13-3.4.5-py3-none-manylinux2014_x86_64.manylinux_2_17_x86_64.whl": (
-        60_412_546, "290f0a2ee94c9f3687a02502f3b9299a9f9fe826e6d0287ee18482e78d495b80",
+    "nvidia_nvshmem_cu13-3.8.0-py3-none-manylinux2014_x86_64.manylinux_2_17_x86_64.whl": (
+        182_092_449, "81a4d1f666543e6d34df6d2ff940c7da1435e34e186aab6f3c2b48861b64ef38",
     ),
-    "nvidia_cuda_cccl-13.0.85-py3-none-manylinux2014_x86_64.manylinux_2_17_x86_64.whl": (
-        3_120_526, "e0da7ad981f3a8aff08241b5bfc1af868742a63e2762f53a5171c492ef242649",
+    "nvidia_cuda_cccl-13.2.86-py3-none-manylinux2014_x86_64.manylinux_2_17_x86_64.whl": (
+        3_600_135, "35da671cf0cecd3539da214a11bb8e7634366c9e950da9c5feecf6c490a65b20",
     ),
-    "nvidia_cuda_crt-13.0.88-py3-none-manylinux2014_x86_64.manylinux_2_17_x86_64.whl": (
-        134_086, "2c8043c7c9e02492716426e9919fc78d2c5b3b2a7a768a88e952676b08aa55a4",
+    "nvidia_cuda_crt-13.2.86-py3-none-manylinux2014_x86_64.manylinux_2_17_x86_64.whl": (
+        133_300, "e3ab08801bf9b1e6dc979275d25e816bb5000521b648e19c324d5eef0c79f1da",
     ),
     "vllm-0.32.0-cp38-abi3-manylinux_2_28_x86_64.whl": (
         326_518_482, "5e2ecdc5b0baf72921c288486417ca82778456a448e4fe60b62ee43c0dfc8611",
     ),
-    "torch-2.11.0-cp311-cp311-manylinux_2_28_aarch64.whl": (
-        419_718_178, "d91aac77f24082809d2c5a93f52a5f085032740a1ebc9252a7b052ef5a4fddc6",
+    "torch-2.16.0-cp311-cp311-manylinux_2_28_aarch64.whl": (
+        490_769_625, "ff40f0af28a434d5e28112e9d3809b7811fe6ba576129822064e1afb56a1feae",
     ),
-    "nvidia_cuda_runtime-13.0.96-py3-none-manylinux2014_aarch64.manylinux_2_17_aarch64.whl": (
-        2_261_060, "ef9bcbe90493a2b9d810e43d249adb3d02e98dd30200d86607d8d02687c43f55",
+    "nvidia_cuda_runtime-13.2.86-py3-none-manylinux2014_aarch64.manylinux_2_17_aarch64.whl": (
+        2_341_433, "37844957894bfdecf90243568d21a2cb251b66106915b71459a23c8e6ef2da69",
     ),
-    "nvidia_cuda_cupti-13.0.85-py3-none-manylinux_2_25_aarch64.whl": (
-        10_310_827, "796bd679890ee55fb14a94629b698b6db54bcfd833d391d5e94017dd9d7d3151",
+    "nvidia_cuda_cupti-13.2.86-py3-none-manylinux_2_25_aarch64.whl": (
+        11_760_263, "d9a5c133f73fcb9013f3ada0da6fb54d4117618d81f3f5a0419417ea6ee829d4",
     ),
-    "nvidia_cuda_nvrtc-13.0.88-py3-none-manylinux2014_aarch64.manylinux_2_17_aarch64.whl": (
-        43_015_449, "d27f20a0ca67a4bb34268a5e951033496c5b74870b868bacd046b1b8e0c3267b",
+    "nvidia_cuda_nvrtc-13.2.86-py3-none-manylinux2014_aarch64.manylinux_2_17_aarch64.whl": (
+        44_755_454, "1e5d7b411a2eb83f5c71c98d58133a763fc9fa86a4241ee320c5c4782d9ad1fd",
     ),
-    "nvidia_cublas-13.1.0.3-py3-none-manylinux_2_27_aarch64.whl": (
-        542_851_226, "c86fc7f7ae36d7528288c5d88098edcb7b02c633d262e7ddbb86b0ad91be5df2",
+    "nvidia_cublas-13.4.3.11-py3-none-manylinux_2_27_aarch64.whl": (
+        513_053_856, "6dcd22a3f6e7feaef1a22bfa98faa101c85673b4986926064f1c220437ea038e",
     ),
-    "nvidia_cudnn_cu13-9.19.0.56-py3-none-manylinux_2_27_aarch64.whl": (
-        433_781_201, "6ed29ffaee1176c612daf442e4dd6cfeb6a0caa43ddcbeb59da94953030b1be4",
+    "nvidia_cudnn_cu13-9.28.1.4-py3-none-manylinux_2_27_aarch64.whl": (
+        597_008_823, "759b6a4919951ed8ec603dec97b96f6a6396c8269b95b3d345526e2471fb433d",
     ),
-    "nvidia_cufft-12.0.0.61-py3-none-manylinux2014_aarch64.manylinux_2_17_aarch64.whl": (
-        214_053_554, "2708c852ef8cd89d1d2068bdbece0aa188813a0c934db3779b9b1faa8442e5f5",
+    "nvidia_cufft-12.2.0.57-py3-none-manylinux2014_aarch64.manylinux_2_17_aarch64.whl": (
+        218_244_742, "1ed438568ae1088ba2c25789d10205d4104b8b140b7bd942e39a787947a0fb74",
     ),
-    "nvidia_cufile-1.15.1.6-py3-none-manylinux_2_27_aarch64.whl": (
-        1_136_992, "bdc0deedc61f548bddf7733bdc216456c2fdb101d020e1ab4b88d232d5e2f6d1",
+    "nvidia_cufile-1.17.1.22-py3-none-manylinux_2_27_aarch64.whl": (
+        1_226_736, "bec33d7f1f12691dce330275246587569c2ed90b1ce43b0f94b3e1ce9268744b",
     ),
-    "nvidia_curand-10.4.0.35-py3-none-manylinux_2_27_aarch64.whl": (
-        61_962_106, "133df5a7509c3e292aaa2b477afd0194f06ce4ea24d714d616ff36439cee349a",
+    "nvidia_curand-10.4.2.66-py3-none-manylinux_2_27_aarch64.whl": (
+        62_415_161, "cb61a0bb7e7a7446b25bf5ff93aa560009dd738b48ed52f57ae764a4cae37381",
     ),
-    "nvidia_cusolver-12.0.4.66-py3-none-manylinux_2_27_aarch64.whl": (
-        223_467_760, "02c2457eaa9e39de20f880f4bd8820e6a1cfb9f9a34f820eb12a155aa5bc92d2",
+    "nvidia_cusolver-12.2.0.11-py3-none-manylinux_2_27_aarch64.whl": (
+        250_383_075, "8be097fca28de6be0990ab216ee9b804dd51077e1d1d83acf6c9850650bdc64d",
     ),
-    "nvidia_cusparse-12.6.3.3-py3-none-manylinux2014_aarch64.manylinux_2_17_aarch64.whl": (
-        162_155_568, "80bcc4662f23f1054ee334a15c72b8940402975e0eab63178fc7e670aa59472c",
+    "nvidia_cusparse-12.7.10.12-py3-none-manylinux2014_aarch64.manylinux_2_17_aarch64.whl": (
+        169_043_093, "597eff2cd83e3ab1d1e3a0dce9c9c879d77cf64ec2659bfdb5af6a5d02e7aaa9",
     ),
-    "nvidia_cusparselt_cu13-0.8.0-py3-none-manylinux2014_aarch64.whl": (
-        220_791_277, "400c6ed1cf6780fc6efedd64ec9f1345871767e6a1a0a552a1ea0578117ea77c",
+    "nvidia_cusparselt_cu13-0.8.1.post1-py3-none-manylinux2014_aarch64.whl": (
+        221_051_407, "a09083b10c1290385107431c834d623580ff53df7dd5acd9b25f724e67fba8bf",
     ),
-    "nvidia_nccl_cu13-2.28.9-py3-none-manylinux_2_18_aarch64.whl": (
-        196_561_677, "01c873ba1626b54caa12272ed228dc5b2781545e0ae8ba3f432a8ef1c6d78643",
+    "nvidia_nccl_cu13-2.32.3-py3-none-manylinux_2_27_aarch64.whl": (
+        305_107_282, "a5bee92b2f4af218c109f8d221c3c9adcc752b94ae0ffcb0ed5abf9341a7724c",
     ),
-    "nvidia_nvjitlink-13.0.88-py3-none-manylinux2014_aarch64.manylinux_2_17_aarch64.whl": (
-        38_768_748, "e931536ccc7d467a98ba1d8b89ff7fa7f1fa3b13f2b0069118cd7f47bff07d0c",
+    "nvidia_nvjitlink-13.2.86-py3-none-manylinux2014_aarch64.manylinux_2_17_aarch64.whl": (
+        39_286_056, "4c90580631da1670c2cecfbdf8365247c4bfd9eabb4de63f2e3004223d1b7f5f",
     ),
-    "nvidia_nvshmem_cu13-3.4.5-py3-none-manylinux2014_aarch64.manylinux_2_17_aarch64.whl": (
-        60_215_947, "6dc2a197f38e5d0376ad52cd1a2a3617d3cdc150fd5966f4aee9bcebb1d68fe9",
+    "nvidia_nvshmem_cu13-3.8.0-py3-none-manylinux2014_aarch64.manylinux_2_17_aarch64.whl": (
+        181_881_399, "8120175024f52a64323cfc5d645e95ac7345f1ee243a998d140ce19163285294",
     ),
-    "nvidia_cuda_cccl-13.0.85-py3-none-manylinux2014_aarch64.manylinux_2_17_aarch64.whl": (
-        3_120_528, "6f0203e29fed809ee2b7fe9b1344df66ecab990c37d6a2e0e189b26d6c97ed7c",
+    "nvidia_cuda_cccl-13.2.86-py3-none-manylinux2014_aarch64.manylinux_2_17_aarch64.whl": (
+        3_652_746, "05f2a2123cd7bc13b731d219d27e50281150a7985d5955bffcde0e966cefe0a2",
     ),
-    "nvidia_cuda_crt-13.0.88-py3-none-manylinux2014_aarch64.manylinux_2_17_aarch64.whl": (
-        134_086, "ee2ea2a97073e02ee62bb27841f437332be2c248e3eac013df07997ada39c003",
+    "nvidia_cuda_crt-13.2.86-py3-none-manylinux2014_aarch64.manylinux_2_17_aarch64.whl": (
+        133_298, "3294669c379ef3382804bc077fec22a48753a743c75c83c1ee3c224bb049423f",
     ),
     "vllm-0.32.0-cp38-abi3-manylinux_2_28_aarch64.whl": (
         321_437_289, "d0620dbdf99528bcfebe551a8906347a229921fb1602f887bd1286a920da2d44",
@@ -245,7 +245,7 @@ def with_arm_licenses(product: Product) -> Product:
 
 
 def libtorch(machine: str) -> Product:
-    path, wheels = "libtorch-2.11.0-cpu", wheels_of(machine)
+    path, wheels = "libtorch-2.16.0-cpu", wheels_of(machine)
     # libtorch_cpu does not load without the two NVIDIA libraries; no GPU is needed for them.
     sources = tuple(wheels[name] for name in ("torch", "nvidia-cuda-runtime", "nvidia-cuda-cupti"))
     libraries = ["libtorch_cpu.so", "libc10.so", "libgomp.so.1"]
@@ -253,7 +253,7 @@ def libtorch(machine: str) -> Product:
         # torch-sys links `torch` and `gomp`; these linker scripts give it the two libraries under the names it asks for.
         f"{path}/lib/libtorch.so": "INPUT(libtorch_cpu.so)\n",
         f"{path}/lib/libgomp.so": "INPUT(libgomp.so.1)\n",
-        f"{path}/build-version": "2.11.0\n",
+        f"{path}/build-version": "2.16.0\n",
     }
     if machine == "aarch64":
         libraries += ARM_LIBRARIES
@@ -263,26 +263,26 @@ def libtorch(machine: str) -> Product:
         **{f"torch/lib/{name}": f"{path}/lib/{name}" for name in libraries},
         "nvidia/cu13/lib/libcudart.so.13": f"{path}/lib/libcudart.so.13",
         "nvidia/cu13/lib/libcupti.so.13": f"{path}/lib/libcupti.so.13",
-        "torch-2.11.0.dist-info/licenses/": f"{path}/licenses/torch/",
-        "nvidia_cuda_runtime-13.0.96.dist-info/licenses/": f"{path}/licenses/cuda-runtime/",
-        "nvidia_cuda_cupti-13.0.85.dist-info/licenses/": f"{path}/licenses/cuda-cupti/",
+        "torch-2.16.0.dist-info/licenses/": f"{path}/licenses/torch/",
+        "nvidia_cuda_runtime-13.2.86.dist-info/licenses/": f"{path}/licenses/cuda-runtime/",
+        "nvidia_cuda_cupti-13.2.86.dist-info/licenses/": f"{path}/licenses/cuda-cupti/",
     }
     loads = f"{path}/lib/libtorch_cpu.so" if machine == platform.machine() else None
-    product = Product("LibTorch 2.11.0 (CPU)", path, 510_000_000, sources, takes, texts, loads, "LIBTORCH")
+    product = Product("LibTorch 2.16.0 (CPU)", path, 545_000_000, sources, takes, texts, loads, "LIBTORCH")
     return with_arm_licenses(product) if machine == "aarch64" else product
 
 
 def nvrtc(machine: str) -> Product:
-    path, sources = "nvrtc-13.0", (wheels_of(machine)["nvidia-cuda-nvrtc"],)
-    takes = {f"nvidia/cu13/lib/{name}": f"{path}/lib/{name}" for name in ("libnvrtc.so.13", "libnvrtc-builtins.so.13.0")}
-    takes["nvidia_cuda_nvrtc-13.0.88.dist-info/licenses/"] = f"{path}/licenses/"
+    path, sources = "nvrtc-13.2", (wheels_of(machine)["nvidia-cuda-nvrtc"],)
+    takes = {f"nvidia/cu13/lib/{name}": f"{path}/lib/{name}" for name in ("libnvrtc.so.13", "libnvrtc-builtins.so.13.2")}
+    takes["nvidia_cuda_nvrtc-13.2.86.dist-info/licenses/"] = f"{path}/licenses/"
     loads = f"{path}/lib/libnvrtc.so.13" if machine == platform.machine() else None
-    return Product("NVRTC 13.0", path, 114_000_000, sources, takes, {}, loads, "MILLRACE_NVRTC")
+    return Product("NVRTC 13.2", path, 120_000_000, sources, takes, {}, loads, "MILLRACE_NVRTC")
 
 
 def with_cuda(machine: str) -> Product:
     """The libraries find one another by relative paths, so the wheels' layout stays. CCCL and CRT are only headers, for `build_nccl`."""
-    path = "libtorch-2.11.0-cuda"
+    path = "libtorch-2.16.0-cuda"
     sources = tuple(wheel for name, wheel in wheels_of(machine).items() if name != "vllm")
     folders = ["torch", *(f"nvidia/{name}" for name in ("cu13", "cudnn", "cusparselt", "nccl", "nvshmem"))]
     takes = {f"{folder}/lib/": f"{path}/{folder}/lib/" for folder in folders}
@@ -293,7 +293,7 @@ def with_cuda(machine: str) -> Product:
         else:
             takes[f"{name}-{version}.dist-info/licenses/"] = f"{path}/licenses/{name}/"
     loads = f"{path}/torch/lib/libtorch_cuda.so" if machine == platform.machine() else None
-    return Product("LibTorch 2.11.0 (CUDA 13.0)", path, 4_000_000_000, sources, takes, {}, loads, "MILLRACE_LIBTORCH_CUDA")
+    return Product("LibTorch 2.16.0 (CUDA 13.2)", path, 4_000_000_000, sources, takes, {}, loads, "MILLRACE_LIBTORCH_CUDA")
 
 
 # vLLM's wheel has only its own licence.
@@ -582,7 +582,7 @@ def build_nccl(root: Path) -> None:
         return
     say(f"compiling {library.name}")
     built = library.with_suffix(f".{os.getpid()}")
-    flags = ["-std=c++17", "-O1", "-fPIC", "-shared", "-D_GLIBCXX_USE_CXX11_ABI=1", "-DUSE_DISTRIBUTED", "-DUSE_C10D_NCCL"]
+    flags = ["-std=c++20", "-O1", "-fPIC", "-shared", "-D_GLIBCXX_USE_CXX11_ABI=1", "-DUSE_DISTRIBUTED", "-DUSE_C10D_NCCL"]
     flags += [f"-isystem{root / folder}" for folder in (*CUDA_INCLUDES, "torch/include/torch/csrc/api/include")]
     done = subprocess.run([*compiler, *flags, str(source), "-o", str(built)], capture_output=True, text=True)
     if done.returncode != 0:
@@ -633,7 +633,7 @@ def check_machine() -> None:
     if platform.system() != "Linux" or platform.machine() not in MACHINES:
         raise FetchError(
             f"the LibTorch fetched here is for x86_64 or aarch64 Linux, this is {platform.machine()} {platform.system()}; "
-            "set LIBTORCH to a LibTorch 2.11 for this machine"
+            "set LIBTORCH to a LibTorch 2.16 for this machine"
         )
 
 
@@ -732,7 +732,7 @@ def verify(products: list[Product], cache: Path) -> None:
 def main() -> int:
     parser = argparse.ArgumentParser(
         description="Fetches LibTorch and models. LIBTORCH set to a folder with lib/ and include/ of LibTorch "
-        "2.11 is used instead of a fetched one."
+        "2.16 is used instead of a fetched one."
     )
     commands = ("setup", "check", "verify", "cuda")
     parser.add_argument("command", nargs="?", choices=commands, default="setup", help="`cuda` fetches only what --cuda adds")
@@ -740,7 +740,7 @@ def main() -> int:
     parser.add_argument("--model", default=os.environ.get("MILLRACE_MODEL"), help="your own model (MILLRACE_MODEL)")
     parser.add_argument("--models", nargs="*", choices=MODELS, default=["smollm2"], help="else these (default: smollm2)")
     parser.add_argument("--nvrtc", action="store_true", help="NVRTC too, unless MILLRACE_NVRTC names its folder")
-    parser.add_argument("--cuda", action="store_true", help="LibTorch's CUDA libraries and vLLM's kernels too (2.8 GB; 4.4 GB unpacked)")
+    parser.add_argument("--cuda", action="store_true", help="LibTorch's CUDA libraries and vLLM's kernels too (3.2 GB; 4.4 GB unpacked)")
     parser.add_argument("--keep", action="store_true", help="keep the downloads after unpacking")
     parser.add_argument("--cross", choices=MACHINES, help="fetch only the libraries of this architecture, into CACHE/ARCHITECTURE")
     arguments = parser.parse_args()

@@ -36,6 +36,6 @@ fn lib_folder(root: &Path) -> PathBuf {
 }
 
 fn stop(reason: &str) -> ! {
-    eprintln!("\n{reason}: run `make setup`, or set LIBTORCH to a LibTorch 2.11\n");
+    eprintln!("\n{reason}: run `make setup`, or set LIBTORCH to a LibTorch 2.16\n");
     std::process::exit(1)
 }

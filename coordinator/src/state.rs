@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use millrace_cluster::cluster::{Cluster, Entry, LoggedEntry};
-use parking_lot::RwLock;
+use millrace_control::cluster_lock::ClusterLock;
 
 use millrace_log::{EntryError, RestoreError, StateMachine};
 
 use crate::journal::Journal;
 
 /// The applied state. Hold the lock for a computation, never across an await.
-pub type SharedCluster = Arc<RwLock<Cluster>>;
+pub type SharedCluster = Arc<ClusterLock>;
 
 /// Applies the log to the shared state.
 pub struct Replicated {

@@ -24,7 +24,7 @@ fn main() {
     // It only forwards calls, so optimising would add nothing but compile time. A LibTorch that has Gloo's headers uses its own.
     cc::Build::new()
         .cpp(true)
-        .std("c++17")
+        .std("c++20")
         .opt_level(0)
         .debug(false)
         .warnings(false)

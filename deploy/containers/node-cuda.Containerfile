@@ -3,7 +3,7 @@
 # BASE needs a glibc and libstdc++ at least as new as the build machine's.
 ARG BASE=docker.io/library/debian:13-slim
 ARG PYTHON=docker.io/library/python:3.11-slim
-# A stage or image that holds PyTorch 2.11 and its NVIDIA wheels in /wheels. Several GPUs also need torch/lib/libmillrace_nccl.so there.
+# A stage or image that holds PyTorch 2.16 and its NVIDIA wheels in /wheels. Several GPUs also need torch/lib/libmillrace_nccl.so there.
 # vLLM's kernels, with their licences, are in /wheels/vllm-kernels-0.32.0.
 ARG TORCH=wheels
 # An image with CA certificates, which the slim base lacks. Nodes need them to download models.
@@ -14,7 +14,7 @@ ARG SYSTEM=verbs
 FROM ${PYTHON} AS wheels
 RUN apt-get update && apt-get install -y --no-install-recommends g++
 COPY setup /setup
-RUN python3 /setup/fetch.py cuda --cache /cache && mv /cache/libtorch-2.11.0-cuda /wheels && mv /cache/vllm-kernels-* /wheels && \
+RUN python3 /setup/fetch.py cuda --cache /cache && mv /cache/libtorch-2.16.0-cuda /wheels && mv /cache/vllm-kernels-* /wheels && \
     test -f /wheels/torch/lib/libmillrace_nccl.so && rm -r /wheels/torch/include /wheels/nvidia/*/include
 
 FROM ${TORCH} AS torch

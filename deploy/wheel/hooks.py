@@ -33,7 +33,7 @@ class Versions(MetadataHookInterface):
     def update(self, metadata: dict[str, Any]) -> None:
         [version] = re.findall(r'^version = "(.+)"$', (dist.CHECKOUT / "Cargo.toml").read_text(), re.MULTILINE)
         # PyPI takes no version with a local part, so a stranger's package of the same name cannot satisfy the extra.
-        cuda_version = f"{version}+cu130"
+        cuda_version = f"{version}+cu132"
         if metadata["name"] == CUDA_PROJECT:
             metadata["version"] = cuda_version
         else:

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use millrace_simd::slab::{CellRef, Place};
-use parking_lot::MappedRwLockWriteGuard;
+use parking_lot::MappedRecursiveRwLockWriteGuard;
 
 use self::pages::Pages;
 pub use self::pages::{SeizedCell, SharedCell};
@@ -385,7 +385,7 @@ fn check(cell_bytes: usize, layers: usize, slots: usize) -> Result<(), SlabError
 }
 
 /// A cell borrowed for writing.
-pub type CellMut<'a> = MappedRwLockWriteGuard<'a, [u8]>;
+pub type CellMut<'a> = MappedRecursiveRwLockWriteGuard<'a, [u8]>;
 
 #[cfg(test)]
 mod tests {

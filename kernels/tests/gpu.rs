@@ -50,7 +50,7 @@ fn room<T, U>(numbers: &mut [T]) -> OnDevice<U> {
 }
 
 fn floats(bytes: &[u8]) -> Vec<f32> {
-    bytes.chunks_exact(4).map(|bytes| f32::from_le_bytes(bytes.try_into().unwrap())).collect()
+    bytes.as_chunks::<4>().0.iter().map(|bytes| f32::from_le_bytes(*bytes)).collect()
 }
 
 /// Vectors of new tokens, all numbers of vector `i` being `i + 1`.

@@ -27,7 +27,7 @@ BEST_SETS = {"neoverse-n1": "NeonDot", "max": "NeonI8mm"}
 def programs():
     """The cross-compiled programs by name. A crate's unit tests have its name."""
     profile = shlex.quote(os.environ.get("PROFILE", "local"))
-    build = f"cargo build --profile {profile} --message-format json-render-diagnostics"
+    build = f"cargo build --ignore-rust-version --profile {profile} --message-format json-render-diagnostics"
     script = f'. "$0" && {build} --bin decode-node && {build} -p millrace-kernels -p millrace-simd --tests'
     output = subprocess.run(
         ["bash", "-c", script, TOOLS / "env"], cwd=CHECKOUT, stdout=subprocess.PIPE, check=True

@@ -20,7 +20,7 @@ sys.path.append(str(Path(__file__).resolve().parents[1] / "harness"))
 import client
 from cluster import Cluster
 
-CUDA = Path(os.environ.get("MILLRACE_LIBTORCH_CUDA") or Path.home() / ".cache/millrace/libtorch-2.11.0-cuda/torch/lib")
+CUDA = Path(os.environ.get("MILLRACE_LIBTORCH_CUDA") or Path.home() / ".cache/millrace/libtorch-2.16.0-cuda/torch/lib")
 SOURCE = Path(__file__).with_suffix(".cpp")
 MEMORY_BYTES = {"H100": 81_090 << 20, "L4": 22_563 << 20}
 LLAMA_8B = {

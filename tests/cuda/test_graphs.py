@@ -132,7 +132,7 @@ class Binding(unittest.TestCase):
             static_assert(std::is_same_v<c10::MempoolId_t, Pool> && cudaStreamCaptureModeThreadLocal == THREAD_LOCAL);
         """
         includes = [f"-isystem{CUDA / '../include'}", f"-isystem{CUDA / '../../nvidia/cu13/include'}"]
-        command = [*shlex.split(os.environ.get("CXX") or "c++"), "-std=c++17", "-fsyntax-only", *includes, "-xc++", "-"]
+        command = [*shlex.split(os.environ.get("CXX") or "c++"), "-std=c++20", "-fsyntax-only", *includes, "-xc++", "-"]
         subprocess.run(command, input=(ROOT / "crates/c10d/cpp/graph.cpp").read_text() + checks, text=True, check=True)
 
     def test_the_null_device_refuses_what_a_capture_cannot_hold(self) -> None:

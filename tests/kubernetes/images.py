@@ -38,12 +38,15 @@ def build_all(binaries: Path) -> None:
             machine.ctr("images", "tag", f"{REPOSITORY}/{name}:test", f"{REPOSITORY}/{name}:next")
 
 
-def build_released(binaries: Path) -> None:
-    """Today's images with the release's programs in them, under the tag `released`."""
+def build_released(release: Path) -> None:
+    """Today's images with the release's programs and LibTorch in them, under the tag `released`."""
+    binaries = release / "bin"
     for name in ("control", "node-cpu"):
         programs = binaries.iterdir() if name == "node-cpu" else map(binaries.joinpath, CONTROL_PROGRAMS)
         container = buildah("from", "--pull-never", "--quiet", f"{REPOSITORY}/{name}:test").strip()
         buildah("copy", container, *programs, "/opt/millrace/bin/")
+        if name == "node-cpu":
+            buildah("copy", container, (release / "lib").resolve(), "/opt/millrace/lib/")
         # The release is built without optimisation, and its kernels then overflow the default stack.
         buildah("config", f"--env=RUST_MIN_STACK={64 << 20}", container)
         buildah("commit", "--rm", container, f"{REPOSITORY}/{name}:released")

@@ -186,7 +186,7 @@ def on_private_cluster(args: argparse.Namespace, work: Path) -> None:
         cluster.start()
         building.result()
         if "from-release" in args.scenarios and args.machines == machines_for("from-release"):
-            images.build_released(args.released / "bin")
+            images.build_released(args.released)
             shutil.copytree(args.released / "chart", released.CHART)
 
     hub = Hub(sandbox.ADDRESS, "hub-token")

@@ -209,7 +209,7 @@ impl Held {
     /// Returns whether the body may keep `bytes` more.
     fn add(&self, bytes: usize) -> bool {
         let fits = |held: usize| Some(held + bytes).filter(|held| *held <= HELD_BYTES_MAX);
-        let taken = !self.refused.load(Relaxed) && self.turns.held_bytes.fetch_update(Relaxed, Relaxed, fits).is_ok();
+        let taken = !self.refused.load(Relaxed) && self.turns.held_bytes.try_update(Relaxed, Relaxed, fits).is_ok();
         self.bytes.fetch_add(if taken { bytes } else { 0 }, Relaxed);
         self.refused.store(!taken, Relaxed);
         taken

@@ -143,7 +143,7 @@ impl Call {
         let vllm = self.journal.vllm(model.name(), model.declared.layout.block_tokens);
         let mut record = self.record.lock();
         (record.tokenize, record.model, record.vllm) =
-            (Some(since..Instant::now()), Some(model.name().to_owned()), Some(vllm).filter(|_| record.operation.is_none()));
+            (Some(since..Instant::now()), Some(model.name().to_owned()), record.operation.is_none().then_some(vllm));
     }
 
     /// The handler returns a response, or an error with this code.

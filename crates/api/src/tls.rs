@@ -60,7 +60,7 @@ fn acceptor<const OFFERS_HTTP2: bool>([cert, key]: &[Vec<u8>; 2]) -> Result<TlsA
         CertificateDer::pem_slice_iter(cert).collect::<Result<Vec<_>, _>>().context("the certificate file is not valid PEM")?;
     ensure!(!chain.is_empty(), "the certificate file has no PEM certificate");
     let key = PrivateKeyDer::from_pem_slice(key).context("the key file has no unencrypted PEM private key")?;
-    let mut config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    let mut config = ServerConfig::builder_with_provider(Arc::new(millrace_http_client::crypto()))
         .with_safe_default_protocol_versions()?
         .with_no_client_auth()
         .with_single_cert(chain, key)

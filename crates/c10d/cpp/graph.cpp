@@ -1,6 +1,6 @@
 // A C interface to at::cuda::CUDAGraph, which also gives a graph a private pool in LibTorch's allocator, and to LibTorch's current stream.
 //
-// Its header needs CUDA's, which a build does not have. So the functions are found by their symbols in the LibTorch 2.11 that a GPU node
+// Its header needs CUDA's, which a build does not have. So the functions are found by their symbols in the LibTorch 2.16 that a GPU node
 // has opened. tests/cuda checks the declarations below against the real headers.
 
 #include <dlfcn.h>

@@ -61,7 +61,7 @@ pub(crate) fn decode(dtype: GgmlType, block: &[u8], out: &mut [f32]) {
         GgmlType::IQ4_NL => dequantize_run(half_at(block, 0), &IQ4_VALUES, &block[2..], out),
         GgmlType::MXFP4 => dequantize_run(power_of_two(block[0]) / 2.0, &MXFP4_VALUES, &block[1..], out),
         GgmlType::IQ4_XS => {
-            for (run, out) in out.chunks_exact_mut(RUN).enumerate() {
+            for (run, out) in out.as_chunks_mut::<RUN>().0.iter_mut().enumerate() {
                 let low = block[4 + run / 2] >> (4 * (run % 2)) & 15;
                 let high = block[2 + run / 4] >> (2 * (run % 4)) & 3;
                 let scale = half_at(block, 0) * (f32::from(low | high << 4) - 32.0);

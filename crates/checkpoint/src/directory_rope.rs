@@ -193,7 +193,7 @@ impl Context<'_> {
         let implied = if factor <= 1.0 { 1.0 } else { (1.0 + factor.ln() / original_max.ln()).sqrt() };
         let scale = Some(self.scaling.number("attention_factor")?.unwrap_or(implied));
         let rope = |field| self.divisors(field).map(|by| Rope { theta: plain.rope.theta, scaling: Scaling::Factors(by) });
-        let long = Some(LongRope { short_tokens, rope: rope("long_factor")? }).filter(|_| self.max_positions > short_tokens);
+        let long = (self.max_positions > short_tokens).then_some(LongRope { short_tokens, rope: rope("long_factor")? });
         Ok(Rotary { rope: rope("short_factor")?, scale, long, ..plain })
     }
 

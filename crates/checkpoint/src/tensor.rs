@@ -72,7 +72,7 @@ impl TensorView<'_> {
     pub fn as_q4_1(&self) -> Vec<u8> {
         assert_eq!(self.dtype, GgmlType::Q4_K, "only its blocks are made of such bits");
         let mut out = Vec::with_capacity(self.len() / QUANT_BLOCK * GgmlType::Q4_1.block().1);
-        for block in self.bytes.chunks_exact(GgmlType::Q4_K.block().1) {
+        for block in self.bytes.as_chunks::<{ GgmlType::Q4_K.block().1 }>().0 {
             for run in 0..K_BLOCK / QUANT_BLOCK {
                 let (scale, min) = scale_and_min(block, run);
                 out.extend([scale, -min].map(f16::from_f32).into_iter().flat_map(f16::to_le_bytes));
@@ -143,7 +143,7 @@ fn scale_and_min(block: &[u8], run: usize) -> (f32, f32) {
 
 /// Two runs share the bytes of their lower four bits, all share those of the fifth.
 fn decode_k(block: &[u8], fifth: &[u8], low: &[u8], out: &mut [f32]) {
-    for (run, out) in out.chunks_exact_mut(32).enumerate() {
+    for (run, out) in out.as_chunks_mut::<32>().0.iter_mut().enumerate() {
         let (scale, min) = scale_and_min(block, run);
         let low = &low[32 * (run / 2)..][..32];
         for (i, x) in out.iter_mut().enumerate() {
@@ -160,7 +160,7 @@ fn decode_q6(block: &[u8], out: &mut [f32]) {
     let (high, rest) = rest.split_at(64);
     let (scales, all) = rest.split_at(16);
     let all = half_at(all, 0);
-    for (run, out) in out.chunks_exact_mut(32).enumerate() {
+    for (run, out) in out.as_chunks_mut::<32>().0.iter_mut().enumerate() {
         let (half, run_of_half) = (run / 4, run % 4);
         let low = &low[64 * half + 32 * (run_of_half % 2)..][..32];
         let high = &high[32 * half..][..32];

@@ -115,7 +115,6 @@ mod tests {
     use millrace_types::ids::{Epoch, NodeId};
     use millrace_types::layout::{KvDtype, KvLayout, KvParts};
     use millrace_types::message::ModelIdentity;
-    use parking_lot::RwLock;
 
     use super::*;
     use crate::nodes::FRESH;
@@ -155,7 +154,7 @@ mod tests {
     #[test]
     fn a_live_process_keeps_its_name() {
         let (nodes, now) = (Nodes::default(), Instant::now());
-        let cluster: SharedCluster = Arc::new(RwLock::default());
+        let cluster = SharedCluster::default();
         let Answer::Joined { node, epoch } = cluster.write().apply_entry(1, &Command::Join(asks(1)).into()) else {
             panic!("joined")
         };

@@ -9,6 +9,7 @@ mod admission;
 pub mod asked;
 pub mod auto_join;
 mod capabilities;
+pub mod cluster_lock;
 pub mod decisions;
 pub mod deltas;
 pub mod drain;
@@ -53,4 +54,4 @@ pub mod weights;
 pub mod zones;
 
 /// The applied state. The log writes it; the rules only read it.
-pub type SharedCluster = std::sync::Arc<parking_lot::RwLock<millrace_cluster::cluster::Cluster>>;
+pub type SharedCluster = std::sync::Arc<cluster_lock::ClusterLock>;

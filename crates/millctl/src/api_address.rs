@@ -58,7 +58,7 @@ impl ApiAddress {
         let Some(path) = &self.certificate else { return Ok(builder) };
         let certificate =
             CertificateDer::from_pem_file(path).with_context(|| format!("the server's certificate {}", path.display()))?;
-        let provider = Arc::new(crypto::ring::default_provider());
+        let provider = Arc::new(millrace_http_client::crypto());
         let verifier = Arc::new(Pinned { certificate, algorithms: provider.signature_verification_algorithms });
         let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
         Ok(builder.use_preconfigured_tls(config.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth()))

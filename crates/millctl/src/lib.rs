@@ -200,7 +200,6 @@ enum LocalCommand {
 }
 
 /// Runs a command to its end.
-#[must_use]
 pub fn main(cli: Cli) -> ExitCode {
     let error = match run(cli) {
         Ok(()) => return Exit::Ok.into(),

@@ -227,7 +227,7 @@ impl Limits {
         let pass = || {
             let (begin, total) = (Instant::now(), AtomicU64::new(0));
             self.team.each(parts.len(), 1, |index| {
-                let sums = parts[index].chunks_exact(64).fold([0u64; 64], |mut sums, words| {
+                let sums = parts[index].as_chunks::<64>().0.iter().fold([0u64; 64], |mut sums, words| {
                     sums.iter_mut().zip(words).for_each(|(sum, word)| *sum = sum.wrapping_add(*word));
                     sums
                 });

@@ -21,9 +21,9 @@ const NCCL_LIBRARY: &str = "libmillrace_nccl.so";
 /// Names the folder of all three.
 const CUDA_VARIABLE: &str = "MILLRACE_LIBTORCH_CUDA";
 /// Where `deploy/fetch.py` puts them in its cache.
-const FETCHED_CUDA: &str = "libtorch-2.11.0-cuda/torch/lib";
+const FETCHED_CUDA: &str = "libtorch-2.16.0-cuda/torch/lib";
 /// The LibTorch that `tch` is built for.
-const LIBTORCH_VERSION: (u8, u8) = (2, 11);
+const LIBTORCH_VERSION: (u8, u8) = (2, 16);
 /// What of LibTorch every node has loaded.
 const CPU_LIBRARY: &str = "libtorch_cpu.so";
 /// What `kernels/tests/cuda/driver.cpp` calls its device.
@@ -190,7 +190,7 @@ fn open_cuda_half(loaded: &Path) -> Result<(), LibraryError> {
         let places = folders.iter().map(|folder| folder.display().to_string()).collect::<Vec<_>>().join(", ");
         let reason = format!(
             "there is no {CUDA_LIBRARY} in {places}; run `make setup-cuda` (in a package, `python3 setup/fetch.py cuda`), \
-             or set {CUDA_VARIABLE} to the lib folder of torch 2.11 for CUDA"
+             or set {CUDA_VARIABLE} to the lib folder of torch 2.16 for CUDA"
         );
         return Err(LibraryError { path: CUDA_LIBRARY.into(), reason });
     };
@@ -198,7 +198,7 @@ fn open_cuda_half(loaded: &Path) -> Result<(), LibraryError> {
     open_nvrtc(folder);
     open_library(&folder.join(CUDA_LIBRARY)).map_err(|LibraryError { path, reason }| {
         let reason = match reason.contains("undefined symbol") {
-            true => format!("{} is of another build of LibTorch than the 2.11 in {}", path.display(), loaded.display()),
+            true => format!("{} is of another build of LibTorch than the 2.16 in {}", path.display(), loaded.display()),
             false => format!("{} cannot be opened: {reason}", path.display()),
         };
         LibraryError { path, reason: reason + "; `make setup-cuda` fetches the matching libraries" }
@@ -270,7 +270,7 @@ mod tests {
     fn wrong_versions_are_named() {
         assert_eq!(cuda::libtorch_version(), Some(LIBTORCH_VERSION));
         let torch = check_libtorch(Some((2, 13)), Path::new("/py/torch/lib")).unwrap_err().to_string();
-        assert!(torch.contains("needs LibTorch 2.11, but /py/torch/lib has version 2.13"), "{torch}");
+        assert!(torch.contains("needs LibTorch 2.16, but /py/torch/lib has version 2.13"), "{torch}");
         let driver = |driver, runtime| check_driver(driver, Some(runtime)).map_err(|error| error.to_string());
         assert!(driver(None, 13_000).unwrap_err().contains("no CUDA device"));
         assert!(
@@ -282,7 +282,7 @@ mod tests {
     #[test]
     fn the_cuda_half_is_looked_for_beside_libtorch_and_in_the_cache() {
         let folders = |loaded: &str, named: Option<&str>| cuda_folders(Path::new(loaded), named.map(Into::into), Some("/h".into()));
-        let (cpu, cuda) = ("/h/.cache/millrace/libtorch-2.11.0-cpu/lib", "/h/.cache/millrace/libtorch-2.11.0-cuda/torch/lib");
+        let (cpu, cuda) = ("/h/.cache/millrace/libtorch-2.16.0-cpu/lib", "/h/.cache/millrace/libtorch-2.16.0-cuda/torch/lib");
         assert_eq!(folders(cpu, None), [cpu, cuda].map(PathBuf::from));
         assert_eq!(folders("/opt/millrace/lib", None).last(), Some(&cuda.into()));
         assert_eq!(folders(cpu, Some("/own")), [PathBuf::from("/own")]);

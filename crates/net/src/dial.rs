@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use millrace_types::message::{Hello, Role};
 use parking_lot::Mutex;
-use rand::Rng;
 use tokio::sync::{mpsc, watch};
 
 use crate::endpoint::{ConnectError, Connection, Endpoint, Target};
@@ -126,7 +125,7 @@ impl Dialer {
                     Err(error) => report(&self.address, &error, &mut last_error),
                 }
                 // Shortened by up to half at random, so that many dialers of one restarted peer do not come at once.
-                let shortened = wait.mul_f64(rand::rng().random_range(0.5..=1.0));
+                let shortened = wait.mul_f64(rand::random_range(0.5..=1.0));
                 tokio::time::sleep(shortened).await;
                 wait = (wait * 2).min(BACKOFF_MAX);
             }

@@ -442,6 +442,7 @@ pub(crate) fn files(dir: &Path) -> Result<[String; 2], PkiError> {
 }
 
 /// ring, with AES-128-GCM first: the fastest here, and QUIC's mandatory one.
+#[expect(deprecated, reason = "ring has no post-quantum key exchange, but quinn is built with it")]
 fn provider() -> Arc<CryptoProvider> {
     let mut provider = rustls::crypto::ring::default_provider();
     provider.cipher_suites.sort_by_key(|s| s.suite() != rustls::CipherSuite::TLS13_AES_128_GCM_SHA256);

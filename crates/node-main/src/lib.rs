@@ -23,13 +23,11 @@ use millrace_types::message::Role;
 use self::command_line::{Decode, Prefill};
 
 /// Runs this process as `prefill-node`.
-#[must_use]
 pub fn prefill() -> ExitCode {
     run(Role::Prefill, flags::parse::<Prefill>().flags)
 }
 
 /// Runs this process as `decode-node`, which also does the work of `millctl gpu-check`.
-#[must_use]
 pub fn decode() -> ExitCode {
     millrace_model::device::gpu_check::run_if_asked().unwrap_or_else(|| run(Role::Decode, flags::parse::<Decode>().flags))
 }

@@ -324,6 +324,7 @@ impl Front {
     }
 
     /// Sends a request to the first gateway that takes it. `after` has just lost its answer, so it is asked last.
+    #[expect(clippy::result_large_err, reason = "both variants hold a response")]
     async fn open(
         &self,
         wanted: &Wanted,

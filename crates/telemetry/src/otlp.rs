@@ -234,10 +234,8 @@ impl Signal<'_> {
             return Err(format!("{name}={endpoint}: expected a URL that begins with http:// or https://").into());
         }
         let timeout = self.option("TIMEOUT").and_then(|(_, ms)| ms.parse().ok()).map_or(TIMEOUT_DEFAULT, Duration::from_millis);
-        let mut builder = reqwest::Client::builder().timeout(timeout);
-        for certificate in reqwest::Certificate::from_pem_bundle(&self.file("CERTIFICATE")?.unwrap_or_default())? {
-            builder = builder.add_root_certificate(certificate);
-        }
+        let roots = reqwest::Certificate::from_pem_bundle(&self.file("CERTIFICATE")?.unwrap_or_default())?;
+        let mut builder = millrace_http_client::builder().timeout(timeout).tls_certs_merge(roots);
         if let Some(pems) = self.identity()? {
             builder = builder.identity(reqwest::Identity::from_pem(&pems.join(&b'\n'))?);
         }

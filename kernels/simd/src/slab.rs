@@ -1,6 +1,6 @@
 //! How the kernels see the KV slab of `millrace-kernels`: borrowed pages, and addresses to prefetch.
 
-use parking_lot::MappedRwLockReadGuard;
+use parking_lot::MappedRecursiveRwLockReadGuard;
 
 use crate::lanes::prefetch_line;
 
@@ -36,4 +36,4 @@ impl Place {
 }
 
 /// A cell borrowed for reading.
-pub type CellRef<'a> = MappedRwLockReadGuard<'a, [u8]>;
+pub type CellRef<'a> = MappedRecursiveRwLockReadGuard<'a, [u8]>;

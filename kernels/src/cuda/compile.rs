@@ -164,9 +164,9 @@ mod tests {
         }
 
         fn check_spills(capabilities: &[u32]) {
-            let fetched = || PathBuf::from(std::env::var_os("HOME").unwrap()).join(".cache/millrace/nvrtc-13.0/lib");
+            let fetched = || PathBuf::from(std::env::var_os("HOME").unwrap()).join(".cache/millrace/nvrtc-13.2/lib");
             let directory = std::env::var_os("MILLRACE_NVRTC").filter(|path| !path.is_empty()).map_or_else(fetched, PathBuf::from);
-            for name in ["libnvrtc-builtins.so.13.0", "libnvrtc.so.13"] {
+            for name in ["libnvrtc-builtins.so.13.2", "libnvrtc.so.13"] {
                 open_library(&directory.join(name)).expect("`make setup-test` fetches NVRTC");
             }
             let element = Element::Bf16;

@@ -7,7 +7,8 @@ use std::ops::{Deref, DerefMut, Range};
 use std::ptr::slice_from_raw_parts_mut;
 use std::sync::Arc;
 
-use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::lock_api::GuardSend;
+use parking_lot::{RecursiveRwLock, RecursiveRwLockReadGuard, RecursiveRwLockWriteGuard};
 use rustix::mm::{Advice, madvise};
 
 use super::{CELL_ALIGN, CellMut};
@@ -16,7 +17,7 @@ use millrace_simd::slab::CellRef;
 
 pub(super) struct Pages {
     piece: Arc<Piece>,
-    locks: Box<[RwLock<()>]>,
+    locks: Box<[RecursiveRwLock<()>]>,
     page_bytes: usize,
     is_shared: bool,
 }
@@ -28,7 +29,7 @@ impl Pages {
         // A core dump would have every tenant's KV, and take as long to write as the pool is large.
         // SAFETY: this advice changes nothing in the memory, which is the piece's own.
         unsafe { madvise(piece.start().as_ptr().cast(), piece.bytes(), Advice::LinuxDontDump) }?;
-        let locks = (0..count).map(|_| RwLock::new(())).collect();
+        let locks = (0..count).map(|_| RecursiveRwLock::new(())).collect();
         Ok(Arc::new(Self { piece, locks, page_bytes, is_shared: file.is_some() }))
     }
 
@@ -56,16 +57,16 @@ impl Pages {
 
     pub fn read(&self, page: usize) -> CellRef<'_> {
         // SAFETY: the guard keeps writers out for as long as the reference lives.
-        RwLockReadGuard::map(self.locks[page].read_recursive(), |()| unsafe { &*self.bytes(page) })
+        RecursiveRwLockReadGuard::map(self.locks[page].read(), |()| unsafe { &*self.bytes(page) })
     }
 
     pub fn write(&self, page: usize) -> CellMut<'_> {
         // SAFETY: the guard keeps all others out for as long as the reference lives.
-        RwLockWriteGuard::map(self.locks[page].write(), |()| unsafe { &mut *self.bytes(page) })
+        RecursiveRwLockWriteGuard::map(self.locks[page].write(), |()| unsafe { &mut *self.bytes(page) })
     }
 
     pub fn share(self: &Arc<Self>, page: usize) -> SharedCell {
-        std::mem::forget(self.locks[page].read_recursive());
+        std::mem::forget(self.locks[page].read());
         SharedCell { pages: self.clone(), page }
     }
 
@@ -95,8 +96,8 @@ impl AsRef<[u8]> for SharedCell {
 
 impl Drop for SharedCell {
     fn drop(&mut self) {
-        // SAFETY: the guard was forgotten when this value was made. With `send_guard`, any thread may unlock.
-        unsafe { self.pages.locks[self.page].force_unlock_read() }
+        // SAFETY: the guard was forgotten when this value was made. With `send_guard`, it has no state, and any thread may unlock.
+        unsafe { self.pages.locks[self.page].force_unlock_read(GuardSend::new()) }
     }
 }
 
@@ -125,6 +126,6 @@ impl DerefMut for SeizedCell {
 impl Drop for SeizedCell {
     fn drop(&mut self) {
         // SAFETY: as for a shared cell.
-        unsafe { self.pages.locks[self.page].force_unlock_write() }
+        unsafe { self.pages.locks[self.page].force_unlock_write(GuardSend::new()) }
     }
 }

@@ -279,11 +279,11 @@ fn what_attend_is_not_for_is_said() {
     assert!(!text(&shape(4, 2, 6, 16, Element::F32)).unwrap().contains("attend("));
 }
 
-/// Loads NVRTC 13.0 from the directory `MILLRACE_NVRTC`, or from where `make setup-test` puts it.
+/// Loads NVRTC 13.2 from the directory `MILLRACE_NVRTC`, or from where `make setup-test` puts it.
 fn load_nvrtc() {
-    let fetched = || PathBuf::from(std::env::var_os("HOME").unwrap()).join(".cache/millrace/nvrtc-13.0/lib");
+    let fetched = || PathBuf::from(std::env::var_os("HOME").unwrap()).join(".cache/millrace/nvrtc-13.2/lib");
     let directory = std::env::var_os("MILLRACE_NVRTC").filter(|path| !path.is_empty()).map_or_else(fetched, PathBuf::from);
-    for name in ["libnvrtc-builtins.so.13.0", "libnvrtc.so.13"] {
+    for name in ["libnvrtc-builtins.so.13.2", "libnvrtc.so.13"] {
         open_library(&directory.join(name)).unwrap_or_else(|error| panic!("{error}; `make setup-test` fetches NVRTC"));
     }
 }

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from build import ROOT, cache_folder
 from lifter.cubin import write_whole
 
-NVRTC = Path(os.environ.get("MILLRACE_NVRTC") or Path.home() / ".cache/millrace/nvrtc-13.0/lib")
+NVRTC = Path(os.environ.get("MILLRACE_NVRTC") or Path.home() / ".cache/millrace/nvrtc-13.2/lib")
 THREADS = 128
 SAMPLE_THREADS = 512
 
@@ -87,7 +87,7 @@ def recurrent(kind: str, heads: tuple[int, int], dims: tuple[int, int]) -> str:
 
 @functools.cache
 def nvrtc() -> ctypes.CDLL:
-    ctypes.CDLL(str(NVRTC / "libnvrtc-builtins.so.13.0"), ctypes.RTLD_GLOBAL)
+    ctypes.CDLL(str(NVRTC / "libnvrtc-builtins.so.13.2"), ctypes.RTLD_GLOBAL)
     return ctypes.CDLL(str(NVRTC / "libnvrtc.so.13"))
 
 

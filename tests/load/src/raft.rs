@@ -76,7 +76,7 @@ fn commit(outstanding: usize, count: usize) -> Result<(f64, Vec<f64>)> {
 
 async fn propose_while(leader: RaftHandle, left: Arc<AtomicUsize>) -> Result<Vec<f64>, ProposeError> {
     let mut latencies_us = Vec::new();
-    while left.fetch_update(Relaxed, Relaxed, |n| n.checked_sub(1)).is_ok() {
+    while left.try_update(Relaxed, Relaxed, |n| n.checked_sub(1)).is_ok() {
         let begun = Instant::now();
         leader.propose(vec![7; COMMAND_BYTES]).await?;
         latencies_us.push(begun.elapsed().as_secs_f64() * 1e6);

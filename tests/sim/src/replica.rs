@@ -20,7 +20,7 @@ use millrace_log::testing::simdisk::SimDisk;
 use millrace_log::{LogLimits, RaftConfig, RaftFailure, RaftHandle, RaftStartError, RaftStatus, Role, Stepped, Stop};
 use millrace_types::ids::{ReplicaId, Time};
 use millrace_types::message::Frame;
-use parking_lot::RwLockReadGuard;
+use parking_lot::RecursiveRwLockReadGuard;
 
 use applied::Applied;
 pub use applied::Ledger;
@@ -129,7 +129,7 @@ impl Replica {
     }
 
     /// The applied state.
-    pub fn cluster(&self) -> RwLockReadGuard<'_, Cluster> {
+    pub fn cluster(&self) -> RecursiveRwLockReadGuard<'_, Cluster> {
         self.gateway.cluster.read()
     }
 

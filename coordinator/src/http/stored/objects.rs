@@ -17,7 +17,7 @@ use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{GetOptions, GetRange, ObjectMeta, ObjectStore, ObjectStoreExt, RetryConfig};
+use object_store::{ClientConfigKey, GetOptions, GetRange, ObjectMeta, ObjectStore, ObjectStoreExt, RetryConfig};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tracing::{debug, info, warn};
@@ -101,6 +101,15 @@ impl Written {
     }
 }
 
+/// `object_store` builds its own client, which fails on a host without root certificates even if the endpoint is plain HTTP.
+fn with_tls(s3: AmazonS3Builder) -> AmazonS3Builder {
+    millrace_http_client::install_crypto();
+    match millrace_http_client::system_roots().is_empty() {
+        true => s3.with_config(AmazonS3ConfigKey::Client(ClientConfigKey::NoSystemCertificates), "true"),
+        false => s3,
+    }
+}
+
 /// Without keys, `object_store` would ask the instance metadata service, so that needs the operator's word.
 pub(super) fn check_credentials(s3: &AmazonS3Builder, allows_instance: bool) -> anyhow::Result<()> {
     let has = |key| s3.get_config_value(&key).is_some_and(|value| !value.is_empty());
@@ -129,7 +138,7 @@ impl Objects {
                 ensure!(endpoint.as_ref().is_none_or(is_url), "AWS_ENDPOINT_URL must be a URL such as https://HOST:PORT");
                 let retry = RetryConfig { max_retries: RETRIES_MAX, retry_timeout: TIMEOUT, ..RetryConfig::default() };
                 let s3 = s3.with_allow_http(endpoint.is_some_and(|endpoint| endpoint.starts_with("http://")));
-                let s3 = s3.with_bucket_name(bucket).with_retry(retry).build()?;
+                let s3 = with_tls(s3).with_bucket_name(bucket).with_retry(retry).build()?;
                 (Arc::new(PrefixStore::new(s3, Path::parse(prefix).context("the prefix")?)), None)
             }
         };

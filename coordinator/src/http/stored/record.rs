@@ -149,7 +149,7 @@ pub(super) fn encode(id: ResponseId, links: Links, input: &[Item], finished: &Fi
     let header = Header { format: FORMAT, links, output_items: finished.items.len(), input_items: input.len(), shared };
     let mut out = serde_json::to_vec(&header).expect("a header can be written");
     out.push(b'\n');
-    finished.items.iter().for_each(|item| out.extend(item.bytes().chain([b'\n'])));
+    finished.items.iter().for_each(|item| out.extend(item.bytes().chain(*b"\n")));
     input.iter().enumerate().for_each(|(index, item)| item.write(id, index, &mut out));
     [&response, &finished.json[copied..], b"\n"].into_iter().for_each(|part| out.extend_from_slice(part));
     Encoded { record: out.into(), shared: values }

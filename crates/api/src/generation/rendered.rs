@@ -110,7 +110,7 @@ pub(super) fn shared_bytes(first: &str, second: &str) -> usize {
 pub(crate) fn common_length<T: PartialEq>(first: &[T], second: &[T]) -> usize {
     // Slices are compared much faster than their items.
     const CHUNK: usize = 256;
-    let equal_chunks = first.chunks_exact(CHUNK).zip(second.chunks_exact(CHUNK)).take_while(|(a, b)| a == b).count();
+    let equal_chunks = first.as_chunks::<CHUNK>().0.iter().zip(second.as_chunks::<CHUNK>().0).take_while(|(a, b)| a == b).count();
     let start = equal_chunks * CHUNK;
     start + first[start..].iter().zip(&second[start..]).take_while(|(a, b)| a == b).count()
 }

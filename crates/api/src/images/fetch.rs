@@ -58,7 +58,7 @@ impl Fetcher {
             true => attempt.follow(),
             false => attempt.stop(),
         };
-        let builder = Client::builder().redirect(Policy::custom(follow)).referer(false).timeout(FETCH_TIMEOUT);
+        let builder = millrace_http_client::builder().redirect(Policy::custom(follow)).referer(false).timeout(FETCH_TIMEOUT);
         let builder = builder.user_agent(concat!("millrace/", env!("CARGO_PKG_VERSION")));
         let client = match hosts.is_empty() {
             true => Err("is a URL, and this server fetches none (--allowed-media-domains); send a data URL".to_owned()),

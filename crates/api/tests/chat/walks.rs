@@ -5,7 +5,7 @@ use millrace_api::chat::{Chat, Constraint, Delta, Overrides, Plan, ReasoningForm
 use millrace_checkpoint::{Checkpoint, Special};
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
 const FORMATS: [&str; 10] = [

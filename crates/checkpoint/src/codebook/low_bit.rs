@@ -82,7 +82,7 @@ impl Block {
 
     /// Writes its weights.
     pub(super) fn dequantize(&self, out: &mut [f32]) {
-        let groups = self.values.as_flattened().chunks_exact(GROUP).zip(out.chunks_exact_mut(GROUP));
+        let groups = self.values.as_flattened().as_chunks::<GROUP>().0.iter().zip(out.as_chunks_mut::<GROUP>().0);
         for (group, (values, out)) in groups.enumerate() {
             let scale = self.factor * f32::from(self.scales[group]);
             let min = self.min_factor * f32::from(self.mins[group]);

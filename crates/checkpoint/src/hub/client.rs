@@ -39,7 +39,8 @@ impl<'a> Client<'a> {
         let token = hub.token.as_deref().map(str::trim).filter(|token| !token.is_empty());
         let authorization = token.map(|token| HeaderValue::try_from(format!("Bearer {token}"))).transpose();
         let timeout = variable("HF_HUB_DOWNLOAD_TIMEOUT").and_then(|seconds| seconds.parse().ok()).unwrap_or(READ_TIMEOUT_SECS);
-        let builder = reqwest::blocking::Client::builder().user_agent(concat!("millrace/", env!("CARGO_PKG_VERSION")));
+        let builder = reqwest::blocking::ClientBuilder::from(millrace_http_client::builder());
+        let builder = builder.user_agent(concat!("millrace/", env!("CARGO_PKG_VERSION")));
         let builder = builder.connect_timeout(CONNECT_TIMEOUT).timeout(Duration::from_secs(timeout.into()));
         Ok(Self {
             http: builder.redirect(Policy::none()).build().map_err(|error| causes(&error))?,

@@ -66,11 +66,13 @@ fn entries(bytes: &[u8]) -> Result<HashMap<String, Range<usize>>> {
     let mut entries = HashMap::new();
     for index in 0..archive.len() {
         let entry = archive.by_index_raw(index).map_err(|error| error.to_string())?;
-        let range = entry.data_start() as usize..entry.data_start().saturating_add(entry.size()) as usize;
+        let name = entry.name().map_err(|error| error.to_string())?;
+        let start = entry.data_start().ok_or_else(|| format!("{name} is cut off"))?;
+        let range = start as usize..start.saturating_add(entry.size()) as usize;
         if entry.compression() != CompressionMethod::Stored || range.end > bytes.len() {
-            return Err(format!("{} is compressed or cut off", entry.name()));
+            return Err(format!("{name} is compressed or cut off"));
         }
-        entries.extend(entry.name().split_once('/').map(|(_, name)| (name.to_owned(), range)));
+        entries.extend(name.split_once('/').map(|(_, name)| (name.to_owned(), range)));
     }
     match entries.get("byteorder").is_some_and(|range| &bytes[range.clone()] == b"big") {
         true => Err("is big-endian".into()),

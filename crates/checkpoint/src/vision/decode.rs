@@ -208,7 +208,7 @@ fn jpeg_buffer_bytes(file: &[u8], size: [u32; 2]) -> u64 {
     let (Some((marker, [_, _, _, _, _, count, components @ ..])), Some((JPEG_SCAN, [_, _, in_scan, ..]))) = (frame, scan) else {
         return rows_bytes + width * height * 4 * SEQUENTIAL_BITS / 8;
     };
-    let blocks = components.chunks_exact(3).map(|component| u64::from(component[1] >> 4) * u64::from(component[1] & 15));
+    let blocks = components.as_chunks::<3>().0.iter().map(|component| u64::from(component[1] >> 4) * u64::from(component[1] & 15));
     let samples = width * height * blocks.clone().sum::<u64>() / blocks.max().unwrap_or(1).max(1);
     rows_bytes
         + match marker {

@@ -77,7 +77,7 @@ pub(super) fn tiff(file: &[u8]) -> Option<impl Iterator<Item = Tag<'_>>> {
         return None;
     }
     let (count, entries) = file.get(number(file, file.get(4..8)?) as usize..)?.split_at_checked(2)?;
-    Some(entries.chunks_exact(12).take(number(file, count) as usize).map(move |entry| Tag {
+    Some(entries.as_chunks::<12>().0.iter().take(number(file, count) as usize).map(move |entry| Tag {
         id: number(file, &entry[..2]) as u16,
         kind: number(file, &entry[2..4]) as u16,
         count: number(file, &entry[4..8]),

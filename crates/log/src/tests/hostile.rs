@@ -2,7 +2,7 @@
 
 use raft::eraftpb::{ConfState, Entry, EntryType, Message, MessageType};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::members::Step;

@@ -1,7 +1,7 @@
 //! The replicas of a scenario and the frames between them, in virtual time: a millisecond passes whenever the test's task waits.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::driver::Stop;

@@ -89,7 +89,7 @@ impl KeyArgs {
     /// Writes the keys into `dir`, and returns the coordinators' flags.
     pub fn store(&self, dir: &Path) -> Result<Vec<String>> {
         remove(dir);
-        let own = Some(dir.join(FILE)).filter(|_| !self.keys().is_empty());
+        let own = (!self.keys().is_empty()).then_some(dir.join(FILE));
         if let Some(path) = &own {
             let text: String = self.keys().iter().map(|Secret(key)| format!("{key}\n")).collect();
             let file = crate::private::options().write(true).create_new(true).open(path);

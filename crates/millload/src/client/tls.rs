@@ -37,7 +37,7 @@ pub(crate) fn resolve(url: &str, cacert: Option<&Path>) -> Result<(Target, Optio
     let uri: hyper::Uri = url.parse().with_context(|| url.to_owned())?;
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
     let name = ServerName::try_from(host.to_owned()).with_context(|| url.to_owned())?;
-    let mut config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    let mut config = ClientConfig::builder_with_provider(Arc::new(millrace_http_client::crypto()))
         .with_safe_default_protocol_versions()?
         .with_root_certificates(cacert.map_or_else(system_roots, file_roots)?)
         .with_no_client_auth();

@@ -197,7 +197,8 @@ impl<'a> Reader<'a> {
         let report = |samples| Source { name: name.into(), kind: Kind::Steps, is_table: false, samples };
         let source = if name.contains("://") {
             let url = format!("{}/steps", name.trim_end_matches('/').trim_end_matches("/steps"));
-            let client = reqwest::blocking::Client::builder().timeout(HTTP_TIMEOUT).no_proxy().build()?;
+            let client = reqwest::blocking::ClientBuilder::from(millrace_http_client::builder());
+            let client = client.timeout(HTTP_TIMEOUT).no_proxy().build()?;
             let steps = client.get(&url).send().and_then(|response| response.error_for_status()?.json());
             let steps = steps.with_context(|| format!("{url}, which a node serves on its --health port"))?;
             report(self.read_json(&steps).context(url)?)

@@ -19,7 +19,8 @@ fn serve_tls(runtime: &Runtime, name: &str, ca_file: &Path) -> String {
     let (ca, key) = (CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap(), KeyPair::generate().unwrap());
     std::fs::write(ca_file, ca.pem()).unwrap();
     let leaf = CertificateParams::new([name.to_owned()]).unwrap().signed_by(&key, &ca).unwrap();
-    let builder = rustls::ServerConfig::builder().with_no_client_auth();
+    let builder = rustls::ServerConfig::builder_with_provider(Arc::new(millrace_http_client::crypto()));
+    let builder = builder.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
     let config = builder.with_single_cert(vec![leaf.der().clone()], key.serialize_der().try_into().unwrap()).unwrap();
     let (acceptor, backend) = (TlsAcceptor::from(Arc::new(config)), serve(Script::default()).1.replace("http://", ""));
     let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();

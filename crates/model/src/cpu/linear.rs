@@ -309,7 +309,7 @@ fn rounded(numbers: &[f32]) -> Vec<u8> {
 /// Whole blocks of Q8_0, as ggml's `quantize_row_q8_0` makes them.
 fn quantised(numbers: &[f32]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(numbers.len() / BLOCK * Format::Q8_0.block_bytes());
-    for block in numbers.chunks_exact(BLOCK) {
+    for block in numbers.as_chunks::<BLOCK>().0 {
         let scale = block.iter().fold(0.0f32, |largest, x| largest.max(x.abs())) / 127.0;
         let inverse = if scale > 0.0 { 1.0 / scale } else { 0.0 };
         bytes.extend(f16::from_f32(scale).to_le_bytes());
@@ -336,7 +336,11 @@ mod tests {
             [(GgmlType::Q4_K, 0..4, Format::Q4_1), (GgmlType::Q5_K, 0..4, Format::Q8_0), (GgmlType::Q6_K, 208..210, Format::Q8_0)];
         for (from, halves, small) in types {
             let mut bytes: Vec<u8> = (0..from.block().1).map(|i| (i * 37) as u8).collect();
-            bytes[halves].chunks_exact_mut(2).for_each(|half| half.copy_from_slice(&f16::from_f32(0.5).to_le_bytes()));
+            bytes[halves]
+                .as_chunks_mut::<2>()
+                .0
+                .iter_mut()
+                .for_each(|half| half.copy_from_slice(&f16::from_f32(0.5).to_le_bytes()));
             let view = TensorView { dtype: from, shape: vec![1, 256], bytes: bytes.into() };
             let numbers = view.to_f32();
             let step = numbers.iter().fold(0.0f32, |largest, x| largest.max(x.abs())) / 127.0;

@@ -129,7 +129,7 @@ mod tests {
         let places = |torch: &str| places(Some(Path::new(torch)), Some("/h".into()));
         assert_eq!(places("/opt/wheels/torch/lib")[0], Path::new("/opt/wheels").join(FETCHED));
         assert_eq!(
-            places("/own/libtorch-2.11.0-cuda/torch/lib")[1..],
+            places("/own/libtorch-2.16.0-cuda/torch/lib")[1..],
             ["/own", "/h/.cache/millrace"].map(|it| Path::new(it).join(FETCHED))
         );
     }

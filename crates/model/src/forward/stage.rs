@@ -150,7 +150,7 @@ impl<B: TensorOps> Stage for Decoder<B> {
             Ok(())
         })?;
         let hidden = (has_hidden && !takes_head).then(|| self.backend.hidden(&mut run.pass)).transpose()?;
-        self.output = Some(self.backend.finish(run.pass, run.report)?).filter(|_| takes_head);
+        self.output = takes_head.then_some(self.backend.finish(run.pass, run.report)?);
         match self.sent_taps() {
             Some(taps) if rank.is_last_stage() => taps.join_last(hidden, self.hidden_size as i64).map(Some),
             Some(taps) => hidden.map(|hidden| taps.join(hidden)).transpose(),

@@ -28,7 +28,7 @@ impl Budget {
     /// Takes up to `bytes`.
     fn take(&self, bytes: u64) -> u64 {
         let granted = |used: u64| bytes.min(RECEIVE_GROWTH_MAX - used);
-        self.0.fetch_update(Relaxed, Relaxed, |used| Some(used + granted(used))).map_or(0, granted)
+        self.0.try_update(Relaxed, Relaxed, |used| Some(used + granted(used))).map_or(0, granted)
     }
 }
 

@@ -91,7 +91,7 @@ impl Path {
         let (home, payload_max) = (SocketAddr::from(([127, 0, 0, 1], home)), Arc::clone(&path.payload_max));
         tokio::spawn(async move {
             let (mut datagram, mut dialer) = (vec![0; 65_536], None);
-            for count in 1_u64.. {
+            for count in 1..=u64::MAX {
                 let (bytes, source) = door.recv_from(&mut datagram).await.unwrap();
                 fragments.fetch_add(datagram[..bytes].starts_with(b"\x40MRfr").into(), Relaxed);
                 let admitted = source == home || only.is_none_or(|only| only == source.port());

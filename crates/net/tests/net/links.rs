@@ -78,6 +78,7 @@ async fn another_authority_is_refused() {
 async fn dial_with(world: &World, leaf: Option<PathBuf>, addr: SocketAddr) -> quinn::ConnectionError {
     let mut roots = rustls::RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(world.dir("c1").join("ca.pem")).unwrap()).unwrap();
+    #[expect(deprecated, reason = "the cluster uses ring")]
     let builder = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()

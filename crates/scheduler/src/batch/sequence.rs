@@ -265,7 +265,7 @@ impl Sequence {
         match (self.phase, self.transfer) {
             (Phase::Retired | Phase::Doomed, _) => None,
             (Phase::Waiting, Transfer::Inbound { room_asked }) => Some(self.deadline.min(room_asked.after(ROOM_WAIT_MAX_US))),
-            _ => Some(self.deadline).filter(|_| !planted(Bug::DeadlineForgotten)),
+            _ => (!planted(Bug::DeadlineForgotten)).then_some(self.deadline),
         }
     }
 

@@ -226,7 +226,7 @@ impl Kernel for Round<'_> {
 
     #[inline(always)]
     fn run<S: Simd>(self, s: S) {
-        for (pair, rounded) in self.query.as_chunks().0.chunks_exact(2).zip(self.rounded.as_chunks_mut().0) {
+        for (pair, rounded) in self.query.as_chunks().0.as_chunks::<2>().0.iter().zip(self.rounded.as_chunks_mut().0) {
             s.store_words(s.narrow(s.load(&pair[0]), s.load(&pair[1])), rounded);
         }
     }

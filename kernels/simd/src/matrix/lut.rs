@@ -28,21 +28,21 @@ pub(crate) struct Lut {
 impl Lut {
     pub(super) fn new(table: [i8; 16], blocks: &[u8]) -> Self {
         assert!(table.iter().all(|value| (-ZERO..ZERO).contains(&i32::from(*value))), "a table's values have seven bits");
-        let has_mins = blocks.chunks_exact(BLOCK_BYTES).any(|block| block[24..40] != [0; 16]);
+        let has_mins = blocks.as_chunks::<BLOCK_BYTES>().0.iter().any(|block| block[24..40] != [0; 16]);
         Self { bytes: table.map(|value| (i32::from(value) + ZERO) as u8), has_mins }
     }
 }
 
 /// Copies a row into `lane` of a panel.
 pub(super) fn copy_row(row: &[u8], lane: usize, lines: &mut [Line], sets: &mut [[u16; LANES]]) {
-    let places = lines.chunks_exact_mut(K_STEPS * STEP_LINES).zip(sets.chunks_exact_mut(SETS));
-    for (block, (lines, sets)) in row.chunks_exact(BLOCK_BYTES).zip(places) {
+    let places = lines.as_chunks_mut::<{ K_STEPS * STEP_LINES }>().0.iter_mut().zip(sets.as_chunks_mut::<SETS>().0);
+    for (block, (lines, sets)) in row.as_chunks::<BLOCK_BYTES>().0.iter().zip(places) {
         let words = block.as_chunks::<4>().0;
         for (line, word) in lines.iter_mut().zip(&words[10..]) {
             line.0[lane] = u32::from_le_bytes(*word);
         }
 
-        for (index, sets) in sets.chunks_exact_mut(FACTOR_SETS).enumerate() {
+        for (index, sets) in sets.as_chunks_mut::<FACTOR_SETS>().0.iter_mut().enumerate() {
             let (factors, halves) = sets.split_at_mut(2);
             bytemuck::cast_slice_mut::<_, u32>(factors)[lane] = u32::from_le_bytes(words[index]);
             let halves: &mut [[u8; LANES]] = bytemuck::cast_slice_mut(halves);

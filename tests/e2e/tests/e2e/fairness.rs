@@ -49,7 +49,7 @@ impl Client {
         let connection = |connection| {
             let (client, replied) = (self.clone(), replied.clone());
             async move {
-                for number in 0u64.. {
+                for number in 0..=u64::MAX {
                     replied(client.ask(format!("{connection} {number}"), lengths).await);
                 }
             }

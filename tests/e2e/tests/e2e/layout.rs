@@ -14,6 +14,7 @@ const FLOORS: &[&[&str]] = &[
         "millrace-types",
         "millrace-files",
         "millrace-host",
+        "millrace-http-client",
         "millrace-log",
         "millrace-probes",
         "millrace-ggml",

@@ -156,7 +156,7 @@ async fn damaged_records_and_killed_nodes_change_no_answer() {
     cluster.rests().await;
     let files = records(&cluster.dir());
     // From the end of each file, so that no cut hides a later record.
-    for (number, pair) in files.chunks_exact(16).enumerate().rev() {
+    for (number, pair) in files.as_chunks::<16>().0.iter().enumerate().rev() {
         let ((path, record), (other_path, other)) = (&pair[0], &pair[1]);
         let mut bytes = fs::read(path).unwrap();
         match number % 3 {

@@ -163,8 +163,7 @@ impl World {
         let cell_bytes = usize::from(self.plan.model.layout.block_tokens) * 8;
         while incoming.cells < places.len() && incoming.input.len() >= cell_bytes {
             let raw: Vec<u8> = incoming.input.drain(..cell_bytes).collect();
-            let mut words: Vec<u64> =
-                raw.chunks_exact(8).map(|word| u64::from_le_bytes(word.try_into().unwrap_or_default())).collect();
+            let mut words: Vec<u64> = raw.as_chunks::<8>().0.iter().map(|word| u64::from_le_bytes(*word)).collect();
             let damaged = self.random.chance(self.plan.faults.damaged);
             if damaged {
                 words[0] ^= 1 << 7;

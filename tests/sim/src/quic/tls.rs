@@ -48,6 +48,7 @@ pub(super) fn configs(window: u32) -> Tls {
     let mut roots = RootCertStore::empty();
     roots.add(certificate.clone()).expect("our own certificate can be trusted");
     let roots = Arc::new(roots);
+    #[expect(deprecated, reason = "the cluster uses ring")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let versions = &[&rustls::version::TLS13];
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider)).build();

@@ -95,7 +95,7 @@ impl World {
             self.cancel(latest);
         }
         let host = self.random.pick(&[0, 0, 0, 1, 2]);
-        let decode = Some(self.random.pick(&[1, 2])).filter(|_| host == 0).and_then(|decode| self.source(decode));
+        let decode = (host == 0).then_some(self.random.pick(&[1, 2])).and_then(|decode| self.source(decode));
         let wanted = self.random.chance(self.plan.logits / 3);
         let logits = if wanted { logits::draw(&mut self.random) } else { LogitsOptions::default() };
         let mut assignment = Assignment::new(self.next_turn(decode.map(|decode| decode.peer), &logits));

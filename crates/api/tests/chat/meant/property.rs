@@ -4,7 +4,7 @@ use super::formats::{FORMATS, Format, Outcome, read, read_chunks, save, shell};
 use millrace_api::chat::ToolChoice;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::ops::Range;
 
 const WORDS: [&str; 24] = [

@@ -11,7 +11,7 @@ use millrace_api::chat::{Chat, Constraint, ToolChoice};
 use millrace_checkpoint::Checkpoint;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
 use self::cases::{Case, Generator};

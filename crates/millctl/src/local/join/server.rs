@@ -241,9 +241,9 @@ mod tests {
 
     #[tokio::test]
     async fn the_token_is_sent_only_to_a_coordinator_of_the_pinned_ca() {
+        use tokio_rustls::rustls::ServerConfig;
         use tokio_rustls::rustls::pki_types::pem::PemObject;
         use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
-        use tokio_rustls::rustls::{ServerConfig, crypto};
 
         let first = first_machine().await;
         let ours = Authority::load(&first.dir.path().join("certs")).unwrap();
@@ -253,7 +253,7 @@ mod tests {
         let node = first.dir.path().join("node");
         ours.issue(Role::Decode, "node", &node).unwrap();
         let chain = vec![CertificateDer::from_pem_file(node.join("cert.pem")).unwrap()];
-        let builder = ServerConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()));
+        let builder = ServerConfig::builder_with_provider(Arc::new(millrace_http_client::crypto()));
         let builder = builder.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
         let as_node = builder.with_single_cert(chain, PrivateKeyDer::from_pem_file(node.join("cert.key")).unwrap()).unwrap();
         assert_eq!(received_by(&first, ours.der(), as_node).await, b"");

@@ -23,7 +23,9 @@ fn issue(site: &Site) -> (Certificate, String) {
 async fn connect(at: SocketAddr, trusted: &Certificate) -> Result<Client, String> {
     let mut roots = RootCertStore::empty();
     roots.add(trusted.der().clone()).unwrap();
-    let connector = TlsConnector::from(Arc::new(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth()));
+    let builder = ClientConfig::builder_with_provider(Arc::new(millrace_http_client::crypto()));
+    let builder = builder.with_safe_default_protocol_versions().unwrap();
+    let connector = TlsConnector::from(Arc::new(builder.with_root_certificates(roots).with_no_client_auth()));
     let stream = connector.connect("localhost".try_into().unwrap(), TcpStream::connect(at).await.unwrap()).await;
     Ok(Client::over(stream.map_err(|error| error.to_string())?).await)
 }

@@ -126,7 +126,7 @@ async fn roles_follow_the_load_need_no_leader_and_change_no_token() {
         assert!(has_role(&cluster, "prefill-1", "decode").await["role_changes"].as_u64() >= lent["role_changes"].as_u64());
     };
     let rounds = async {
-        for number in 0.. {
+        for number in 0..=u64::MAX {
             round(format!("round {number}")).await;
         }
     };

@@ -1,6 +1,6 @@
 //! Random tools of the kinds that MCP servers publish, each with a valid call.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use serde_json::{Map, Value, json};

@@ -1,6 +1,6 @@
 //! Generates a schema together with one of its values, and with a value that just misses it. Neither comes from a grammar.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use serde_json::{Map, Value, json};
@@ -157,7 +157,7 @@ impl Generator {
     }
 
     fn listed(&mut self) -> Case {
-        let mut values: Vec<Value> = WORDS.choose_multiple(&mut self.random, 4).map(|word| json!(word)).collect();
+        let mut values: Vec<Value> = WORDS.sample(&mut self.random, 4).map(|word| json!(word)).collect();
         let invalid = values.remove(0);
         if self.random.random_bool(0.4) {
             values.extend([json!(null), json!(7), json!(2.5e-7), json!(0.5), json!(["ø", 1]), json!({"ø": true})]);
@@ -241,7 +241,7 @@ impl Generator {
 
     fn object(&mut self, depth: usize) -> Case {
         let count = self.random.random_range(1..=3);
-        let keys: Vec<&str> = KEYS.choose_multiple(&mut self.random, count).copied().collect();
+        let keys: Vec<&str> = KEYS.sample(&mut self.random, count).copied().collect();
         self.object_of(&keys, depth)
     }
 
