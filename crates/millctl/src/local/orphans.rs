@@ -94,12 +94,17 @@ pub async fn sweep(parent: &Path) {
     }
 }
 
-/// The directory is renamed first, because another start's sweep would create the lock file again while it is being emptied.
 fn remove(dir: &Path, lock: DirLock) -> std::io::Result<()> {
-    let removed = dir.with_file_name(format!("removed-{TEMPORARY_PREFIX}{:016x}", rand::random::<u64>()));
-    fs::rename(dir, &removed)?;
+    let removed = set_aside(dir)?;
     drop(lock);
     fs::remove_dir_all(removed)
+}
+
+/// Renames a temporary directory for its removal. Another start's sweep would otherwise create the lock file again while it is being emptied.
+pub(super) fn set_aside(dir: &Path) -> std::io::Result<PathBuf> {
+    let removed = dir.with_file_name(format!("removed-{TEMPORARY_PREFIX}{:016x}", rand::random::<u64>()));
+    fs::rename(dir, &removed)?;
+    Ok(removed)
 }
 
 #[cfg(test)]

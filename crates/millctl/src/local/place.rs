@@ -69,7 +69,7 @@ impl Drop for Place {
             remove_lock_link(&self.dir.join(&entry.name));
         }
         if self.temporary {
-            let _ = fs::remove_dir_all(&self.dir);
+            let _ = orphans::set_aside(&self.dir).and_then(fs::remove_dir_all);
         } else {
             (self.file.http, self.file.pid) = (None, None);
             let _ = self.file.save(&self.dir);
