@@ -293,7 +293,7 @@ def with_cuda(machine: str) -> Product:
         else:
             takes[f"{name}-{version}.dist-info/licenses/"] = f"{path}/licenses/{name}/"
     loads = f"{path}/torch/lib/libtorch_cuda.so" if machine == platform.machine() else None
-    return Product("LibTorch 2.16.0 (CUDA 13.2)", path, 4_000_000_000, sources, takes, {}, loads, "MILLRACE_LIBTORCH_CUDA")
+    return Product("LibTorch 2.16.0 (CUDA 13.2)", path, 4_650_000_000, sources, takes, {}, loads, "MILLRACE_LIBTORCH_CUDA")
 
 
 # vLLM's wheel has only its own licence.
@@ -740,7 +740,7 @@ def main() -> int:
     parser.add_argument("--model", default=os.environ.get("MILLRACE_MODEL"), help="your own model (MILLRACE_MODEL)")
     parser.add_argument("--models", nargs="*", choices=MODELS, default=["smollm2"], help="else these (default: smollm2)")
     parser.add_argument("--nvrtc", action="store_true", help="NVRTC too, unless MILLRACE_NVRTC names its folder")
-    parser.add_argument("--cuda", action="store_true", help="LibTorch's CUDA libraries and vLLM's kernels too (3.2 GB; 4.4 GB unpacked)")
+    parser.add_argument("--cuda", action="store_true", help="LibTorch's CUDA libraries and vLLM's kernels too (3.2 GB; 5.3 GB unpacked)")
     parser.add_argument("--keep", action="store_true", help="keep the downloads after unpacking")
     parser.add_argument("--cross", choices=MACHINES, help="fetch only the libraries of this architecture, into CACHE/ARCHITECTURE")
     arguments = parser.parse_args()

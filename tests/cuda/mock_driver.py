@@ -74,7 +74,7 @@ def driver() -> tempfile.TemporaryDirectory[str]:
     folder, sources, kernels = (
         tempfile.TemporaryDirectory(),
         ROOT / "kernels/tests/cuda",
-        Path(program("deps/mock-kernels")),
+        Path(program("mock-kernels")),
     )
     kernels.mkdir(parents=True, exist_ok=True)
     strings = [f'-DBESIDE="{sources}"', f'-DFOLDER="{kernels}"', f'-DFLAGS="{FLAGS}"']
@@ -97,7 +97,7 @@ def flash() -> Path:
 
 def vllm_kernels() -> contextlib.AbstractContextManager[Any]:
     """Nodes that start within this have the stand-in for vLLM's kernels. It is kept beside the programs."""
-    folder = program("deps/mock-vllm")
+    folder = program("mock-vllm")
     subprocess.run([ROOT / "kernels/tests/cuda/build-vllm", CUDA / "../include", folder], check=True)
     return mock.patch.dict(os.environ, MILLRACE_VLLM_KERNELS=folder)
 

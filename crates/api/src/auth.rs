@@ -138,7 +138,7 @@ mod tests {
 
     fn ask(cluster: &Cluster, authorization: Option<&str>) -> Result<String, StatusCode> {
         let mut headers = HeaderMap::new();
-        authorization.map(|value| headers.insert(header::AUTHORIZATION, HeaderValue::from_str(value).unwrap()));
+        authorization.map(|value| headers.insert(header::AUTHORIZATION, HeaderValue::from_bytes(value.as_bytes()).unwrap()));
         authenticate(cluster.policy(), None, &headers).map(|caller| caller.tenant).map_err(|error| error.status)
     }
 

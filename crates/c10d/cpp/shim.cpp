@@ -69,12 +69,12 @@ Backend open_gloo(const Store &store, int rank, int size, const char *address) {
 
 // nccl.cpp is a library of its own, which the caller opens after libtorch_cuda.so. NCCL reads its interface from
 // the environment, once for each process.
-Backend open_nccl(const Store &store, int rank, int size, const char *address) {
+Backend open_nccl(const Store &store, int rank, int size, int gpu, const char *address) {
     if (!strcmp(address, "127.0.0.1") && !getenv("NCCL_SOCKET_IFNAME")) setenv("NCCL_SOCKET_IFNAME", "lo", 0);
-    auto open = (void (*)(const Store &, int, int, milliseconds, Backend &))dlsym(RTLD_DEFAULT, "millrace_open_nccl");
+    auto open = (void (*)(const Store &, int, int, int, milliseconds, Backend &))dlsym(RTLD_DEFAULT, "millrace_open_nccl");
     TORCH_CHECK(open, "libmillrace_nccl.so is not loaded");
     Backend backend;
-    open(store, rank, size, TIMEOUT, backend);
+    open(store, rank, size, gpu, TIMEOUT, backend);
     return backend;
 }
 
@@ -120,10 +120,11 @@ bool millrace_store_open(const char *address, uint16_t port, int listener, Store
 
 void millrace_store_close(Store *store) { delete store; }
 
-bool millrace_group_open(const Store *store, const char *name, int rank, int size, bool nccl, const char *address, Group **out) {
+// A negative `gpu` means the CPU.
+bool millrace_group_open(const Store *store, const char *name, int rank, int size, int gpu, const char *address, Group **out) {
     return caught([&] {
         Store own = c10::make_intrusive<c10d::PrefixStore>(name, *store);
-        *out = new Group{(nccl ? open_nccl : open_gloo)(own, rank, size, address), {}};
+        *out = new Group{gpu < 0 ? open_gloo(own, rank, size, address) : open_nccl(own, rank, size, gpu, address), {}};
     });
 }
 

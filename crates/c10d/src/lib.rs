@@ -16,7 +16,7 @@ use std::os::fd::IntoRawFd;
 use std::ptr::null_mut;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use tch::Tensor;
+use tch::{Device, Tensor};
 
 /// Sends that a group may have under way. One more waits for the oldest.
 pub(crate) const SENDS_MAX: usize = 16;
@@ -34,7 +34,7 @@ unsafe extern "C" {
         name: *const c_char,
         rank: c_int,
         size: c_int,
-        nccl: bool,
+        gpu: c_int,
         address: *const c_char,
         out: &mut Handle,
     ) -> bool;
@@ -120,8 +120,8 @@ pub struct Member<'a> {
     pub rank: usize,
     /// Members of the group.
     pub size: usize,
-    /// NCCL, for tensors on a GPU. It needs `libmillrace_nccl.so` to be loaded. Otherwise Gloo.
-    pub nccl: bool,
+    /// Where its tensors are. On a GPU the group uses NCCL, which needs `libmillrace_nccl.so` to be loaded. Otherwise Gloo.
+    pub device: Device,
     /// Where Gloo listens. NCCL chooses its own interface, unless this is 127.0.0.1 for the first group of the process.
     pub address: IpAddr,
 }
@@ -145,12 +145,13 @@ impl Group {
     /// # Errors
     /// A member cannot be reached, or the backend is not available.
     pub fn open(store: &Store, member: &Member<'_>) -> Result<Self, Error> {
-        let Member { name, rank, size, nccl, address } = *member;
+        let Member { name, rank, size, device, address } = *member;
+        let gpu = if let Device::Cuda(ordinal) = device { ordinal as c_int } else { -1 };
         assert!(rank < size && c_int::try_from(size).is_ok(), "rank {rank} of {size}");
         let (name, address, mut handle) = (c_text(name.into())?, c_text(address.to_string())?, null_mut());
         // SAFETY: the store and both texts outlive the call.
         checked(unsafe {
-            millrace_group_open(store.handle, name.as_ptr(), rank as c_int, size as c_int, nccl, address.as_ptr(), &mut handle)
+            millrace_group_open(store.handle, name.as_ptr(), rank as c_int, size as c_int, gpu, address.as_ptr(), &mut handle)
         })?;
         Ok(Self { handle: Mutex::new(handle), rank, size })
     }
@@ -162,7 +163,8 @@ impl Group {
     pub fn local(size: usize) -> Result<Vec<Self>, Error> {
         let server = Store::listen(Ipv4Addr::LOCALHOST.into())?;
         let at = server.address();
-        let join = |rank| Self::open(&Store::connect(at)?, &Member { name: "local", rank, size, nccl: false, address: at.ip() });
+        let join =
+            |rank| Self::open(&Store::connect(at)?, &Member { name: "local", rank, size, device: Device::Cpu, address: at.ip() });
         std::thread::scope(|scope| {
             let threads: Vec<_> = (0..size).map(|rank| scope.spawn(move || join(rank))).collect();
             threads.into_iter().map(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))).collect()
@@ -340,7 +342,7 @@ mod tests {
         groups.pop();
         assert!(groups[0].all_reduce_f32(&mut [1.0]).is_err());
         let store = Store::listen(Ipv4Addr::LOCALHOST.into()).unwrap();
-        let member = Member { name: "gpu", rank: 0, size: 2, nccl: true, address: Ipv4Addr::UNSPECIFIED.into() };
+        let member = Member { name: "gpu", rank: 0, size: 2, device: Device::Cuda(0), address: Ipv4Addr::UNSPECIFIED.into() };
         assert!(Group::open(&store, &member).err().unwrap().to_string().contains("libmillrace_nccl.so"));
     }
 }

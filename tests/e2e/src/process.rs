@@ -52,7 +52,7 @@ impl Ended {
     }
 }
 
-/// A binary of the workspace, beside this program or the folder of the test executables.
+/// A binary of the workspace, built with the same profile as this program.
 ///
 /// # Panics
 /// When it was not built.
@@ -60,7 +60,8 @@ impl Ended {
 pub fn binary(name: &str) -> PathBuf {
     let program = std::env::current_exe().expect("a program has a file");
     let folder = program.parent().expect("a file is in a folder");
-    let folder = if folder.ends_with("deps") { folder.parent().expect("`deps` is in a folder") } else { folder };
+    // Cargo puts a test executable in PROFILE/build/PACKAGE/HASH/out, and the programs in PROFILE.
+    let folder = if folder.ends_with("out") { folder.ancestors().nth(4).expect("`out` is in Cargo's layout") } else { folder };
     let path = folder.join(name);
     assert!(path.exists(), "{} is not there; build the workspace's programs with this profile first", path.display());
     path

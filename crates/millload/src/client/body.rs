@@ -145,7 +145,7 @@ impl Writer {
             request = request.header(header::AUTHORIZATION, format!("Bearer {key}"));
         }
         for (name, value) in &self.headers {
-            request = request.header(name, value);
+            request = request.header(name, value.as_bytes());
         }
         request
     }

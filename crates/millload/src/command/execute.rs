@@ -88,7 +88,7 @@ pub(crate) struct SendArgs {
 
 fn parse_header(text: &str) -> Result<(String, String), String> {
     let (name, value) = text.split_once('=').ok_or_else(|| format!("{text:?}: expected NAME=VALUE"))?;
-    let fine = header::HeaderName::from_bytes(name.as_bytes()).is_ok() && header::HeaderValue::from_str(value).is_ok();
+    let fine = header::HeaderName::from_bytes(name.as_bytes()).is_ok() && header::HeaderValue::from_bytes(value.as_bytes()).is_ok();
     if fine { Ok((name.to_owned(), value.to_owned())) } else { Err(format!("{text:?} is no header")) }
 }
 

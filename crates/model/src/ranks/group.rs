@@ -19,7 +19,7 @@ use millrace_types::engine::{GroupState, RankGroup, RoundLoad};
 use millrace_types::message::DataParallel;
 use parking_lot::Mutex;
 use rustix::process::set_parent_process_death_signal;
-use tch::Tensor;
+use tch::{Device, Tensor};
 
 use super::crew::{describe, start_child};
 use super::fate::Fate;
@@ -71,7 +71,7 @@ impl DataGroup {
         let frame = Frame::of(&Message::Group(setup.clone()));
         tree.below.iter().for_each(|link| link.send(&frame));
         startup::enter(Phase::Connect);
-        let member = Member { name: "votes", rank: rank.index, size, nccl: false, address: tree.address };
+        let member = Member { name: "votes", rank: rank.index, size, device: Device::Cpu, address: tree.address };
         let join = || Ok::<_, Box<dyn std::error::Error>>(Group::open(&Store::connect(setup.store.parse()?)?, &member)?);
         let votes = join().map_err(|error| fate.fail_in_collective(format!("data-parallel rank {}: {error}", rank.index)))?;
         let details = DataParallel { group: setup.id, rank: rank.index as u16, size: size as u16, ..DataParallel::default() };

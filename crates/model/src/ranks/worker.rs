@@ -188,7 +188,7 @@ impl Place<'_> {
             let address = if is_local { Ipv4Addr::LOCALHOST.into() } else { address };
             let rank = members.iter().position(|member| member == index).expect("a rank joins its own groups");
             // Closing a group may wait for ranks that are gone, so it lives as long as the process.
-            Group::open(&store, &Member { name: &name, rank, size: members.len(), nccl, address })
+            Group::open(&store, &Member { name: &name, rank, size: members.len(), device: self.device, address })
                 .map(|group| &*Box::leak(Box::new(group)))
         };
         let hop = |from: usize, to: usize| join(format!("hop-{from}"), vec![from, to]);
@@ -204,8 +204,13 @@ impl Place<'_> {
         }
         let mut experts = None;
         if let Some(store) = &setup.group_store {
-            let member =
-                Member { name: &format!("experts-{}", rank.tensor), rank: rank.data, size: rank.parallel.data, nccl, address };
+            let member = Member {
+                name: &format!("experts-{}", rank.tensor),
+                rank: rank.data,
+                size: rank.parallel.data,
+                device: self.device,
+                address,
+            };
             experts = Some(&*Box::leak(Box::new(Group::open(&Store::connect(store.parse()?)?, &member)?)));
         }
         Ok([tensor, previous, next, experts])
