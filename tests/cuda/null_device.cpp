@@ -116,6 +116,7 @@ struct Launch {
 struct Communicator {
     int file;
     off_t calls;
+    int rank, size;
 
     bool agrees(char how, size_t count) {
         size_t way = count << 8 | how, first = way;
@@ -365,6 +366,9 @@ cudaError_t cudaGetDeviceCount(int *count) { return give(count, DEVICES); }
 cudaError_t cudaGetDevice(int *which) { return give(which, current_device); }
 cudaError_t cudaSetDevice(int which) { return give(&current_device, which); }
 cudaError_t cudaDriverGetVersion(int *version) { return give(version, 13000); }
+// The real runtime would ask the driver for these.
+const char *cudaGetErrorName(cudaError_t) { return "NULL_DEVICE_ERROR"; }
+const char *cudaGetErrorString(cudaError_t error) { return error == cudaErrorMemoryAllocation ? "out of memory" : "an error of the null device"; }
 cudaError_t cudaPeekAtLastError() { return last_error; }
 cudaError_t cudaGetLastError() {
     cudaError_t error = last_error;
@@ -460,6 +464,7 @@ DEFINE(cudaStreamGetCaptureInfo, (void *stream, int *status, unsigned long long 
        (id && capturing ? give(id, capturing->id) : cudaSuccess, give(status, capture_status(stream))))
 DEFINE(cudaGraphGetNodes, (Graph *graph, void *, size_t *nodes), give(nodes, graph->kernels))
 DEFINE(cudaGraphInstantiateWithFlags, (Graph **ready, Graph *graph), give(ready, new Graph(*graph)))
+CREATES(cudaUserObjectCreate) IGNORED(cudaGraphRetainUserObject) IGNORED(cudaUserObjectRelease)
 DEFINE(cudaGraphDestroy, (Graph *graph), (delete graph, 0)) DEFINE(cudaGraphExecDestroy, (Graph *graph), (delete graph, 0))
 cudaError_t cudaGraphLaunch(cudaGraphExec_t ready, cudaStream_t stream) {
     const Graph &graph = *reinterpret_cast<Graph *>(ready);
@@ -491,12 +496,15 @@ int ncclGetUniqueId(UniqueId *id) {
     static std::atomic<int> made;
     return snprintf(id->name, sizeof id->name, "nccl-%d-%d", getpid(), made++), 0;
 }
-int ncclCommInitRankConfig(Communicator **to, int, UniqueId id) {
+int ncclCommInitRankConfig(Communicator **to, int size, UniqueId id, int rank) {
     delay("ncclCommInitRankConfig");
     std::string path = std::string(getenv("NULL_DEVICE_TRACE")) + "/" + id.name;
-    return give(to, new Communicator{open(path.c_str(), O_RDWR | O_CREAT | O_CLOEXEC, 0600), 0});
+    return give(to, new Communicator{open(path.c_str(), O_RDWR | O_CREAT | O_CLOEXEC, 0600), 0, rank, size});
 }
-IGNORED(ncclGroupStart) IGNORED(ncclGroupEnd)
+int ncclCommUserRank(Communicator *communicator, int *rank) { return give(rank, communicator->rank); }
+int ncclCommCount(Communicator *communicator, int *size) { return give(size, communicator->size); }
+IGNORED(ncclGroupStart) IGNORED(ncclGroupEnd) IGNORED(ncclCommDeregister)
+DEFINE(ncclCommRegister, (void *, void *memory, size_t, void **handle), give(handle, memory))
 IGNORED(ncclCommAbort) IGNORED(ncclCommFinalize) IGNORED(ncclCommDestroy)
 int ncclCommGetAsyncError(void *, int *error) { return give(error, 0); }
 int ncclAllReduce(void *, void *, size_t count, int, int, Communicator *communicator, void *stream) {
