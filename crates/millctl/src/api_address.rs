@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
-use reqwest::{Client, ClientBuilder, Url};
+use reqwest::{ClientBuilder, Url};
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use tokio_rustls::rustls::crypto::{self, WebPkiSupportedAlgorithms};
 use tokio_rustls::rustls::pki_types::pem::PemObject;
@@ -54,14 +54,14 @@ impl ApiAddress {
     }
 
     pub fn client(&self) -> Result<ClientBuilder> {
-        let builder = Client::builder().no_proxy();
+        let builder = millrace_http_client::builder().no_proxy();
         let Some(path) = &self.certificate else { return Ok(builder) };
         let certificate =
             CertificateDer::from_pem_file(path).with_context(|| format!("the server's certificate {}", path.display()))?;
         let provider = Arc::new(millrace_http_client::crypto());
         let verifier = Arc::new(Pinned { certificate, algorithms: provider.signature_verification_algorithms });
         let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-        Ok(builder.use_preconfigured_tls(config.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth()))
+        Ok(builder.tls_backend_preconfigured(config.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth()))
     }
 
     fn is_https_at(&self, url: &Url) -> bool {
@@ -81,12 +81,12 @@ impl fmt::Display for ApiAddress {
 
 /// A client for any URL. It trusts the system's CAs, unless the URL is that of a server on this machine.
 pub(crate) fn client_for(url: &str) -> Result<ClientBuilder> {
-    let Ok(url) = Url::parse(url) else { return Ok(Client::builder()) };
+    let Ok(url) = Url::parse(url) else { return Ok(millrace_http_client::builder()) };
     match servers::all().iter().find(|server| server.api.is_https_at(&url)) {
         Some(server) => server.api.client(),
         // A proxy would get the API key, and could not reach this machine's loopback address.
-        None if is_loopback(&url) => Ok(Client::builder().no_proxy()),
-        None => Ok(Client::builder()),
+        None if is_loopback(&url) => Ok(millrace_http_client::builder().no_proxy()),
+        None => Ok(millrace_http_client::builder()),
     }
 }
 

@@ -58,7 +58,7 @@ impl Server {
         let (url, client) = match (&args.url, &local) {
             (Some(url), _) => (url.to_string(), client_for(url.as_str())?),
             (None, Some(local)) => (local.api.local_url(), local.api.client()?),
-            (None, None) => (DEFAULT_URL.to_owned(), Client::builder().no_proxy()),
+            (None, None) => (DEFAULT_URL.to_owned(), millrace_http_client::builder().no_proxy()),
         };
         let base = format!("{}/v1", url.trim_end_matches('/').trim_end_matches("/v1"));
         let client = client.connect_timeout(CONNECT_TIMEOUT).read_timeout(read_timeout);
