@@ -158,7 +158,7 @@ class Adapters(ClusterTest):
             self.assertEqual(self.unload("policy"), 200)
 
     def start_apart(self, node_flags):
-        """Returns a path that names an adapter only in the coordinator, as a volume does that the nodes do not mount."""
+        """Returns a path that names an adapter only in the coordinator, like a volume that no node mounts."""
         shutil.copytree(DATA / "lora/plain", self.base / "adapter")
         self.cluster.cwd = self.base
         self.cluster.start_coordinators(1, serving(self.base), ALLOWED)

@@ -8,6 +8,7 @@ use rustls::RootCertStore;
 use rustls::crypto::CryptoProvider;
 
 /// A client that trusts the system's root certificates. It converts into a blocking one with `From`.
+#[expect(clippy::disallowed_methods, reason = "this is the builder that the others use")]
 pub fn builder() -> ClientBuilder {
     install_crypto();
     reqwest::Client::builder().tls_certs_only(system_roots())
