@@ -15,8 +15,9 @@ use tokio::time::{sleep, timeout};
 
 /// Pause between two questions: what a time is exact to.
 const PAUSE: Duration = Duration::from_millis(5);
-/// Time for one answer; then the link is made anew.
-const ANSWER_WAIT_MAX: Duration = Duration::from_millis(250);
+/// Time for one answer; then the link is made anew. It doubles each time, or a busy machine would never finish a handshake.
+const ANSWER_WAIT_MIN: Duration = Duration::from_millis(250);
+const ANSWER_WAIT_MAX: Duration = Duration::from_secs(2);
 /// An answer that is older says nothing about now.
 const FRESH: Duration = Duration::from_millis(200);
 
@@ -75,8 +76,9 @@ impl Watch {
 
     /// Until all replicas follow one leader; its term.
     pub(super) async fn agree(&self) -> u64 {
+        let asked = Instant::now();
         self.until(|said| {
-            let fresh: Vec<&Said> = said.values().filter(|said| said.at.elapsed() < FRESH).collect();
+            let fresh: Vec<&Said> = said.values().filter(|said| said.at > asked).collect();
             agreed(&fresh).filter(|_| fresh.len() == self.replicas.len()).map(|leader| leader.term)
         })
         .await
@@ -111,9 +113,11 @@ fn agreed(said: &[&Said]) -> Option<Leader> {
 }
 
 async fn ask(mut asker: Asker, id: u64, said: watch::Sender<BTreeMap<u64, Said>>) {
+    let mut answer_wait = ANSWER_WAIT_MIN;
     loop {
-        match timeout(ANSWER_WAIT_MAX, asker.ask::<Member>(&Request::Member)).await {
+        match timeout(answer_wait, asker.ask::<Member>(&Request::Member)).await {
             Ok(Ok(member)) => {
+                answer_wait = ANSWER_WAIT_MIN;
                 let term = member.term.unwrap_or_default();
                 let (now, leader) = (Instant::now(), member.health.leader);
                 said.send_modify(|said| {
@@ -122,7 +126,10 @@ async fn ask(mut asker: Asker, id: u64, said: watch::Sender<BTreeMap<u64, Said>>
                     said.insert(id, Said { at: now, since, term, leader });
                 });
             }
-            _ => asker.hang_up(),
+            _ => {
+                asker.hang_up();
+                answer_wait = ANSWER_WAIT_MAX.min(2 * answer_wait);
+            }
         }
         sleep(PAUSE).await;
     }
