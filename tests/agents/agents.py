@@ -50,7 +50,7 @@ QWEN_CODE = Agent(
 class Workspace:
     """One agent's home and project, set up for the server at `url`."""
 
-    def __init__(self, agent: Agent, url: str) -> None:
+    def __init__(self, agent: Agent, url: str, **env: str) -> None:
         self.agent = agent
         self.folder = tempfile.TemporaryDirectory(ignore_cleanup_errors=True)
         self.home = Path(self.folder.name, "home")
@@ -62,6 +62,7 @@ class Workspace:
         self.env[agent.key_variable] = "dummy"
         self.env.update(CODEX_HOME=f"{self.home}/.codex-millrace", QWEN_HOME=f"{self.home}/.qwen-millrace")
         self.env["OPENCODE_CONFIG"] = OPENCODE.settings
+        self.env.update(env)
         subprocess.run(["git", "init", "--quiet", self.project], check=True)
         command: list[str | Path] = [scripted.BIN / "millctl", "agent-config", agent.name, "--url", url]
         settings = (self.home if agent.settings.startswith(".") else self.project) / agent.settings

@@ -54,8 +54,7 @@ class Waits(unittest.TestCase):
     def start(self, agent, *arguments, **env):
         """Returns the agent's relay and its future result, once the server has answered its first request."""
         relay = self.enterContext(Relay(self.model, self.server.url, lambda _: ""))
-        workspace = self.enterContext(contextlib.closing(Workspace(agent, relay.url)))
-        workspace.env.update(env)
+        workspace = self.enterContext(contextlib.closing(Workspace(agent, relay.url, **env)))
         done = self.pool.submit(workspace.run, *arguments, "Say hello.")
         self.server.wait("a status", lambda: any(exchange.status for exchange in relay.exchanges))
         return relay, done
