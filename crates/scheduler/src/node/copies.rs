@@ -3,8 +3,11 @@
 //! A KV transfer and a fetch bring only the last windows of a history, and the KV index knows no windows. Without the copies, a new
 //! question that is routed here would find its blocks and have to compute them all. A copy is an ordinary fetch of the few blocks
 //! before a place, for which no request waits.
+//!
+//! A history that a prefill node fetches and then transfers is copied twice in a row. The second copy often arrives before the first
+//! has ended, so the prefill node defers its answer until then.
 
-use alloc::collections::{BTreeSet, VecDeque};
+use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::vec::Vec;
 
 use millrace_types::identity::Owner;
@@ -34,8 +37,16 @@ struct Waiting {
 #[derive(Debug, Default)]
 pub(super) struct Copies {
     waiting: VecDeque<Waiting>,
-    /// The ids of their holds and loads.
-    running: BTreeSet<AttemptId>,
+    /// The last block of each running copy, by the id of its hold and its load.
+    running: BTreeMap<AttemptId, BlockHash>,
+}
+
+impl Copies {
+    /// The last block before each place whose windows are on their way to this node.
+    pub(super) fn pending_places(&self) -> BTreeSet<BlockHash> {
+        let waiting = self.waiting.iter().filter_map(|copy| copy.chain.last());
+        waiting.chain(self.running.values()).copied().collect()
+    }
 }
 
 impl Node {
@@ -82,7 +93,7 @@ impl Node {
             self.batch.release(id);
             return false;
         }
-        self.copies.running.insert(id);
+        self.copies.running.insert(id, copy.chain[blocks - 1]);
         self.with_loader(|loader| loader.begin(id, Purpose::Copy, chain, Sources::linked(copy.link, blocks)));
         true
     }

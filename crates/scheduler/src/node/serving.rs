@@ -3,7 +3,7 @@
 //! A fetch that fits the free blocks is one piece, which can be sent layer by layer. Otherwise the cached blocks are the first piece,
 //! and the rest passes from the disk through a few staging blocks, piece after piece. So a full pool does not shorten a fetch.
 
-use alloc::collections::{BTreeMap, VecDeque};
+use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::vec::Vec;
 use core::ops::Range;
 
@@ -65,6 +65,8 @@ struct Served {
     forwards: bool,
     /// It asks only for the windows at one place, so its session has not moved.
     is_copy: bool,
+    /// This node is still copying those windows itself, and holds nothing for the fetch until they have come.
+    is_deferred: bool,
     /// The pages of a block that it sends.
     layers: u16,
     /// The blocks that no piece has yet. The fetch ends where they end.
@@ -118,6 +120,7 @@ impl Serving {
         assert!(self.fetches.len() <= SERVED_MAX && self.fetched.is_empty());
         for (id, served) in &self.fetches {
             assert!(served.pieces.len() <= PIECES_MAX, "the fetch {id} holds too many pieces");
+            assert!(!served.is_deferred || served.pieces.is_empty(), "the deferred fetch {id} holds blocks");
             assert!(served.pieces.iter().is_sorted_by_key(|piece| piece.from), "the pieces of {id} are out of order");
             for piece in &served.pieces {
                 assert_eq!(piece.is_loading, loads.has(piece.id), "a piece of {id} and its load disagree");
@@ -155,12 +158,17 @@ impl Served {
     }
 
     fn wants_a_piece(&self) -> bool {
-        !self.unheld.is_empty() && self.pieces.len() < PIECES_MAX
+        !self.is_deferred && !self.unheld.is_empty() && self.pieces.len() < PIECES_MAX
+    }
+
+    fn asks_for_pending_windows(&self, pending_places: &BTreeSet<BlockHash>) -> bool {
+        self.is_copy && self.hashes.last().is_some_and(|last| pending_places.contains(last))
     }
 }
 
 impl FetchServer<'_> {
-    pub(super) fn on_fetch(&mut self, link: LinkNo, request: FetchRequest) {
+    /// `pending_places` has the last block before each place whose windows this node is copying.
+    pub(super) fn on_fetch(&mut self, link: LinkNo, request: FetchRequest, pending_places: &BTreeSet<BlockHash>) {
         let FetchRequest { fetch, window_from, by_layer, head, wants_reports, .. } = request;
         let Fetch { id, generation, owner, names, from, shared, .. } = fetch;
         assert!(self.serving.is_new(id), "a fetch is served once");
@@ -184,6 +192,7 @@ impl FetchServer<'_> {
             wants_reports,
             forwards,
             is_copy,
+            is_deferred: false,
             layers: self.loader.cx.geometry.grid(0, has_head).layers,
             unheld: from..end,
             shortfall,
@@ -218,7 +227,22 @@ impl FetchServer<'_> {
             let unlisted = Shortfall { is_gap: true, ..Shortfall::new(LoadEnd::Damaged, end) };
             self.loader.cx.send(link, Frame::ShortFetch(id, unlisted.report(LoadSource::Peer, end)));
         }
+        if served.asks_for_pending_windows(pending_places) {
+            served.is_deferred = true;
+            self.serving.fetches.insert(id, served);
+            return;
+        }
         self.begin_serving(id, served);
+    }
+
+    /// Serves the deferred fetches whose windows have come, or will not come.
+    fn resume_deferred(&mut self, pending_places: &BTreeSet<BlockHash>) {
+        let is_due = |_: &AttemptId, served: &mut Served| served.is_deferred && !served.asks_for_pending_windows(pending_places);
+        for (id, mut served) in Vec::from_iter(self.serving.fetches.extract_if(.., is_due)) {
+            served.is_deferred = false;
+            served.progress = self.loader.cx.now;
+            self.begin_serving(id, served);
+        }
     }
 
     /// The end of what this node has of a chain from block `from` on, and why it has no more.
@@ -363,7 +387,8 @@ impl FetchServer<'_> {
     }
 
     /// Gives staging blocks to the fetches in turns, and tells those who wait that this node is alive.
-    pub(super) fn turn(&mut self) {
+    pub(super) fn turn(&mut self, pending_places: &BTreeSet<BlockHash>) {
+        self.resume_deferred(pending_places);
         while self.stage_piece() {}
         let is_starved = |served: &Served| {
             served.pieces.is_empty() && self.loader.cx.now.since(served.progress) > self.loader.patience_us(served.unheld.clone())

@@ -198,7 +198,8 @@ impl Node {
             self.with_loader(|loader| loader.on_due(due));
         }
         self.loader().end_turn();
-        self.with_fetch_server(|server| server.turn());
+        let pending_places = self.copies.pending_places();
+        self.with_fetch_server(|server| server.turn(&pending_places));
         self.turn_succession();
         self.drain_batch();
         self.report_tiers();
@@ -237,7 +238,8 @@ impl Node {
             Frame::Tenants(owners) if from_replica => self.with_stores(|stores, cx| stores.keep_tenants(cx, &owners)),
             Frame::StoragePolicy(policy) if from_replica => self.on_storage_policy(&policy),
             Frame::FetchRequest(request) if from_node && self.serving.is_new(request.fetch.id) => {
-                self.with_fetch_server(|server| server.on_fetch(link, request));
+                let pending_places = self.copies.pending_places();
+                self.with_fetch_server(|server| server.on_fetch(link, request, &pending_places));
             }
             Frame::Fetching(id, end) => self.loader().on_fetching(link, id, end),
             Frame::ShortFetch(id, short) => self.loader().on_short_fetch(link, id, &short),

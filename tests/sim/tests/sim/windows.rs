@@ -22,10 +22,7 @@ fn twenty_worlds_with_sliding_windows_hold_every_invariant() {
 
 #[test]
 fn twelve_worlds_with_windows_or_states_hit_at_every_breakpoint_and_mark() {
-    // Seed 15 has the kind of world of seed 9, which meets a limit of the product: a KV transfer brings no windows of earlier
-    // breakpoints, and a node that has all the blocks does not fetch them. docs/status.md lists it.
-    let seeds = (1..=8).chain([15]).chain(10..=12);
-    let runs: Vec<places::Reached> = seeds.map(places::run).collect();
+    let runs: Vec<places::Reached> = (1..=12).map(places::run).collect();
     let sum = |of: fn(&places::Reached) -> u64| runs.iter().map(of).sum::<u64>();
     let reached = [
         ("new questions", sum(|r| r.questions), 40),
