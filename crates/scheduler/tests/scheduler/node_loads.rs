@@ -170,6 +170,22 @@ fn a_load_that_falls_short_states_one_reason_for_exactly_the_blocks_that_were_co
 }
 
 #[test]
+fn a_slow_disk_with_whole_runs_is_given_up_after_six_reads() {
+    let runs = written_runs(LONGEST);
+    for (at, source) in [(ASKER, LoadSource::Disk), (HOLDER, LoadSource::Peer)] {
+        let mut rig = with_runs(at, &runs, 1_024);
+        rig.disk.bytes_per_s = SLOW_BYTES_PER_S;
+        let turn = if at == ASKER { rig.turn(TOPIC, LONGEST) } else { rig.fetching_turn(TOPIC, LONGEST) };
+        let outcome = rig.run(turn);
+
+        // A read has four blocks while the rate is unknown. Fewer slow reads could be a stall.
+        let read_ms = 4 * RECORD_BYTES * 1_000 / SLOW_BYTES_PER_S;
+        assert_eq!(reasons(&outcome), [(LoadEnd::SlowStorage, source)]);
+        assert!(outcome.waited_ms < 7 * read_ms, "{outcome:?}");
+    }
+}
+
+#[test]
 fn a_load_ends_at_a_block_that_its_disk_has_deleted_since_the_plan() {
     let runs = written_runs(LONGEST);
     let owner = runs[0].first.key.owner;
