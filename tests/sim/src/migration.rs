@@ -172,7 +172,7 @@ pub fn run_full_target(seed: u64) -> String {
     format!("the longest stall took {} us", world.stalls.longest_us)
 }
 
-/// Runs an ordinary world with all its faults and releases, with longer answers and frequent drains. Returns how many sequences paused.
+/// Runs an ordinary world with all its faults, with longer answers and frequent drains. Returns how many sequences paused.
 ///
 /// # Panics
 /// When an invariant does not hold.
