@@ -76,11 +76,6 @@ impl Client {
         self.key
     }
 
-    /// The name of its rows in the usage ledger.
-    pub(crate) fn account_name(&self) -> String {
-        millrace_control::account_names::of_tenant(&self.tenant, self.key.as_ref())
-    }
-
     /// Whether its API key is no longer valid.
     pub(crate) fn is_revoked(&self, cluster: &Cluster) -> bool {
         self.key_check.as_ref().is_some_and(|KeyCheck(is_valid)| !is_valid(cluster))

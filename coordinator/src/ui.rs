@@ -23,6 +23,7 @@ use serde_json::{Value, json};
 use self::access::{Keys, Viewer};
 use crate::admin::Admin;
 use crate::state::SharedCluster;
+use crate::tenant::TenantId;
 
 /// Requests that the page lists.
 const REQUESTS_SHOWN: usize = 200;
@@ -142,9 +143,9 @@ async fn cache(State(ui): State<Ui>, request: Request) -> Result<Response, ApiEr
 
 async fn usage_by_day(State(ui): State<Ui>, request: Request) -> Result<Response, ApiError> {
     let by = ["day", "tenant"].map(String::from).into();
-    let account = ui.viewer(request)?.tenant().map(|tenant| ui.admin.account_name(&tenant));
-    let which = UsageQuery { account, by, ..UsageQuery::default() };
-    Ok(typed("application/json", Json(ui.admin.usage_rows(&which).map_err(refusal)?)))
+    let reader = ui.viewer(request)?.tenant().map(|tenant| TenantId::named(ui.cluster.read().policy(), &tenant));
+    let which = UsageQuery { by, ..UsageQuery::default() };
+    Ok(typed("application/json", Json(ui.admin.usage_rows(&which, reader.as_ref()).map_err(refusal)?)))
 }
 
 async fn request(State(ui): State<Ui>, Path(id): Path<String>, request: Request) -> Result<Response, ApiError> {

@@ -53,9 +53,10 @@ pub(crate) struct ChoiceBill {
 impl Bill {
     pub(crate) fn new(accounting: &Accounting, limiter: &Arc<Limiter>, client: &Client, model: &str, is_flex: bool) -> Arc<Self> {
         let key = client.api_key.map(|digest| digest.short()).unwrap_or_default();
+        let account = Account { tenant: client.id.name.clone(), owner: client.id.owner, key, model: model.to_owned(), is_flex };
         let is_limited = client.rates.uncached_tokens_per_minute > 0;
         Arc::new(Self {
-            row: accounting.row(Account::new(&client.account_name(), &key, model, is_flex)),
+            row: accounting.row(account),
             pending: Mutex::default(),
             is_request_counted: AtomicBool::new(false),
             engine_us: AtomicU64::new(0),

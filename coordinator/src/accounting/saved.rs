@@ -62,7 +62,7 @@ mod tests {
     fn reports_come_back_whole_or_not_at_all() {
         let scratch = tempfile::tempdir().unwrap();
         let file = scratch.path().join(FILE);
-        let rows = vec![(Account::new("acme", "01ab23cd", "m", true), Amounts::default())];
+        let rows = vec![(Account { tenant: "acme".into(), ..Account::default() }, Amounts::default())];
         let reports = [Report { rows, ..Report::default() }, Report::default()];
         write(&file, &reports).unwrap();
         assert_eq!(read(&file).unwrap(), reports);

@@ -14,9 +14,9 @@ use millrace_api::request_id::redact;
 use millrace_cluster::cluster::{
     Answer, ApiKeyDigest, Cluster, Command, Entry, Limits, LimitsChange, PolicyAnswer, PolicyCommand, Tenant, TenantSetting,
 };
-use millrace_control::account_names;
 use millrace_control::limits::Rates;
 use millrace_control::types::{DEFAULT_TENANT, PRIORITY_MAX};
+use millrace_types::identity::TenantKey;
 use millrace_types::message::Evict;
 
 use super::{Admin, encode};
@@ -67,7 +67,7 @@ impl Admin {
         let api_key = api_key.map(digest).transpose()?;
         let wanted = with_default_scope(wanted, Rates::default());
         let entries = Self::entries(name, &wanted)?;
-        let key = account_names::new_tenant_key(rand::random());
+        let key = TenantKey(rand::random());
         let limits = limits_change(&wanted).over(Limits::default());
         let create = PolicyCommand::CreateTenant { name: name.to_owned(), key, api_key, limits };
 

@@ -7,13 +7,13 @@ use futures_util::future::join_all;
 use millrace_admin::Error;
 use millrace_admin::usage::{COLUMNS, Usage, UsageQuery, UsageRow};
 use millrace_cluster::cluster::usage::{Account, Amounts, Quantity};
-use millrace_control::account_names;
 use time::Date;
 use time::macros::{date, format_description};
 
 use super::Admin;
 use super::peers::PeerRequest;
 use crate::accounting::today;
+use crate::tenant::TenantId;
 
 /// The period without `since`, today included.
 const DEFAULT_DAYS: u32 = 30;
@@ -41,8 +41,7 @@ pub(crate) fn query_of_parameters(parameters: &str) -> Result<UsageQuery, Error>
 }
 
 fn includes(query: &UsageQuery, account: &Account) -> bool {
-    query.tenant.as_ref().is_none_or(|tenant| tenant == account_names::tenant_name(&account.tenant))
-        && query.account.as_ref().is_none_or(|own| *own == account.tenant)
+    query.tenant.as_ref().is_none_or(|tenant| *tenant == account.tenant)
         && query.model.as_ref().is_none_or(|model| *model == account.model)
 }
 
@@ -59,11 +58,11 @@ impl Admin {
 
         let own = (!has_reported).then(|| self.config.flags.name.clone());
         let unreported = own.into_iter().chain(others.into_iter().flatten());
-        Ok(Usage { unreported_gateways: Some(unreported.collect()), ..self.usage_rows(which)? })
+        Ok(Usage { unreported_gateways: Some(unreported.collect()), ..self.usage_rows(which, None)? })
     }
 
-    /// What this replica has applied. O(rows of the period).
-    pub(crate) fn usage_rows(&self, which: &UsageQuery) -> Result<Usage, Error> {
+    /// What this replica has applied. A `reader` gets only its own rows, and an operator all. O(rows of the period).
+    pub(crate) fn usage_rows(&self, which: &UsageQuery, reader: Option<&TenantId>) -> Result<Usage, Error> {
         if let Some(unknown) = which.by.iter().find(|column| !COLUMNS.contains(&column.as_str())) {
             return Err(Error::usage(format!("by: {unknown:?} is none of {}", COLUMNS.join(", "))));
         }
@@ -74,14 +73,16 @@ impl Admin {
         }
 
         let is_shown = COLUMNS.map(|column| which.by.is_empty() || which.by.iter().any(|by| by == column));
+        let own = reader.map(|reader| self.proposer.cluster.read().own_usage(&reader.name, reader.owner));
+        let is_selected = |account: &Account| includes(which, account) && own.as_ref().is_none_or(|own| own.contains(account));
         let mut days = self.proposer.cluster.read().usage();
         days.retain(|(day, _)| (since..=until).contains(day));
         let names = Vec::from_iter(days.iter().map(|(day, _)| day_name(*day)));
         let mut sums = BTreeMap::<[&str; 5], Amounts>::new();
         for ((_, rows), day) in days.iter().zip(&names) {
-            for (account, amounts) in rows.iter().filter(|(account, _)| includes(which, account)) {
-                let tenant = account_names::tenant_name(&account.tenant);
-                let values = [day.as_str(), tenant, &account.key, &account.model, if account.is_flex { "flex" } else { "default" }];
+            for (account, amounts) in rows.iter().filter(|(account, _)| is_selected(account)) {
+                let tier = if account.is_flex { "flex" } else { "default" };
+                let values = [day.as_str(), &account.tenant, &account.key, &account.model, tier];
                 let key = std::array::from_fn(|column| if is_shown[column] { values[column] } else { "" });
                 sums.entry(key).or_default().add_all(amounts);
             }
@@ -97,19 +98,21 @@ impl Admin {
         Ok(Usage { since: day_name(since), until: day_name(until), rows: rows.collect(), unreported_gateways: None })
     }
 
-    /// The name in the ledger of the tenant that has this name now.
-    pub(crate) fn account_name(&self, tenant: &str) -> String {
-        account_names::of_tenant(tenant, self.proposer.cluster.read().tenant(tenant))
-    }
-
     /// The last day on which each of a tenant's keys was used, by short digest.
     pub(super) fn last_use_of_keys(&self, tenant: &str) -> BTreeMap<String, String> {
-        let name = self.account_name(tenant);
-        let days = self.proposer.cluster.read().usage();
+        let (own, days) = {
+            let cluster = self.proposer.cluster.read();
+            let owner = TenantId::named(cluster.policy(), tenant).owner;
+            (cluster.own_usage(tenant, owner), cluster.usage())
+        };
+
+        let first = Account { tenant: tenant.to_owned(), ..Account::default() };
         let mut last = BTreeMap::new();
         for (day, rows) in days {
-            let own = rows.range(Account::new(&name, "", "", false)..).take_while(|(account, _)| account.tenant == name);
-            last.extend(own.map(|(account, _)| (account.key.clone(), day_name(day))));
+            let named = rows.range(&first..).map(|(account, _)| account).take_while(|account| account.tenant == tenant);
+            for account in named.filter(|account| own.contains(account)) {
+                last.insert(account.key.clone(), day_name(day));
+            }
         }
         last
     }

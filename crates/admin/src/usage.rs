@@ -10,9 +10,6 @@ pub const COLUMNS: [&str; 5] = ["day", "tenant", "key", "model", "tier"];
 pub struct UsageQuery {
     /// Includes the deleted tenants of this name.
     pub tenant: Option<String>,
-    /// For a tenant that asks for itself: the name of its own rows in the ledger. The gateway sets it, and no client can.
-    #[serde(skip)]
-    pub account: Option<String>,
     pub model: Option<String>,
     /// Days in UTC, both included.
     pub since: Option<String>,

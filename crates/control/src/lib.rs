@@ -3,7 +3,6 @@
 //! `drive` puts them together as state machines, which the coordinator runs in tasks and the simulators in virtual time. The caller
 //! passes in the time, request ids and an outbox for each link; nothing here waits, reads a clock or depends on hash order.
 
-pub mod account_names;
 pub mod adapters;
 mod admission;
 pub mod asked;

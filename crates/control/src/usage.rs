@@ -96,13 +96,13 @@ impl StorageMeter {
         if stored.is_empty() {
             return Vec::new();
         }
-        let names = BTreeMap::from_iter(cluster.policy().tenants().map(|(name, tenant)| (tenant.key.owner(), (name, &tenant.key))));
+        let names = BTreeMap::from_iter(cluster.policy().tenants().map(|(name, tenant)| (tenant.key.owner(), name)));
         let row = |((owner, model), bytes): ((Owner, String), StoredBytes)| {
             let mut amounts = Amounts::default();
             amounts.add(Quantity::DiskKibSeconds, kib_seconds(bytes.disk));
             amounts.add(Quantity::SharedKibSeconds, kib_seconds(bytes.shared));
-            let (name, key) = *names.get(&owner)?;
-            Some((Account::new(&crate::account_names::of_tenant(name, Some(key)), "", &model, false), amounts))
+            let tenant = names.get(&owner)?.to_string();
+            Some((Account { tenant, owner: Some(owner), model, ..Account::default() }, amounts))
         };
         stored.into_iter().filter_map(row).collect()
     }

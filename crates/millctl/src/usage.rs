@@ -60,7 +60,6 @@ pub async fn run(args: UsageArgs) -> Result<()> {
         tenant: args.tenant,
         model: args.model,
         by: by.iter().map(ToString::to_string).collect(),
-        account: None,
     };
     let answer: Usage = Line::ask_once(&args.which, &Request::Usage(query)).await?;
 

@@ -106,7 +106,8 @@ fn accounting_entries() -> [Entry; 3] {
     let mut amounts = Amounts::default();
     amounts.add(Quantity::Requests, 2);
     amounts.add(Quantity::SharedKibSeconds, 9);
-    let report = Report { reporter: 5, number: 1, day: 20_000, rows: vec![(Account::new("acme", "01ab23cd", "m", true), amounts)] };
+    let account = Account { tenant: "acme".into(), owner: None, key: "01ab23cd".into(), model: "m".into(), is_flex: true };
+    let report = Report { reporter: 5, number: 1, day: 20_000, rows: vec![(account, amounts)] };
     let key = ApiKeyDigest([4; 32]);
     [Entry::Usage(report), Entry::Keys("acme".into(), KeyChange::Add(key)), Entry::Keys("acme".into(), KeyChange::Revoke(key))]
 }

@@ -152,6 +152,9 @@ impl Cluster {
     /// [`Self::apply_logged`] for an entry of this release.
     pub fn apply_entry(&mut self, index: u64, entry: &Entry) -> Answer {
         self.apply_once(index, |cluster| {
+            if legacy::awaits_upgrade(cluster) {
+                legacy::upgrade(cluster);
+            }
             cluster.version = ClusterVersion::CURRENT;
             cluster.execute_entry(entry)
         })

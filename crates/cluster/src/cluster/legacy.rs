@@ -15,7 +15,7 @@ mod snapshot;
 mod usage;
 
 pub(super) use self::entry_4::FORMAT as OLDEST_ENTRY_FORMAT;
-pub(super) use self::rules::replay;
+pub(super) use self::rules::{awaits_upgrade, replay, upgrade};
 pub(super) use self::snapshot::{OLDEST_FORMAT as OLDEST_SNAPSHOT_FORMAT, read as read_snapshot};
 use super::{CodecError, Entry, UnreadableEntry};
 

@@ -2,16 +2,18 @@
 //!
 //! Days come from the gateways' clocks. The newest [`DAYS_MAX`] days that have usage are kept, so a wrong clock costs at most one of them.
 
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
+use millrace_types::identity::Owner;
 use millrace_types::limits::NAME_BYTES_MAX;
 use millrace_types::planted::{Bug, planted};
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::{Answer, Cluster};
+use super::policy::DEFAULT_TENANT;
+use super::{Answer, Cluster, legacy};
 
 /// Days that are kept.
 pub const DAYS_MAX: usize = 400;
@@ -28,6 +30,8 @@ const REPORTERS_MAX: usize = 1024;
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Account {
     pub tenant: String,
+    /// Tells a tenant from deleted ones of its name. `None` in rows of older releases, and before the default tenant is created.
+    pub owner: Option<Owner>,
     /// The short digest of the API key. Empty for requests without a key, and for stored KV.
     pub key: String,
     pub model: String,
@@ -35,13 +39,25 @@ pub struct Account {
 }
 
 impl Account {
-    #[must_use]
-    pub fn new(tenant: &str, key: &str, model: &str, is_flex: bool) -> Self {
-        Self { tenant: tenant.into(), key: key.into(), model: model.into(), is_flex }
-    }
-
     fn is_bounded(&self) -> bool {
         [&self.tenant, &self.key, &self.model].iter().all(|name| name.len() <= NAME_BYTES_MAX)
+    }
+}
+
+/// Selects the rows that a tenant may read: its own, and none of a deleted tenant that had its name.
+#[derive(Clone, Debug)]
+pub struct OwnRows {
+    tenant: String,
+    owner: Option<Owner>,
+    /// Whether the rows that have this name and no owner are the tenant's too.
+    includes_unowned: bool,
+}
+
+impl OwnRows {
+    #[must_use]
+    pub fn contains(&self, account: &Account) -> bool {
+        let is_own = account.owner.map_or(self.includes_unowned, |owner| Some(owner) == self.owner);
+        is_own && account.tenant == self.tenant
     }
 }
 
@@ -128,6 +144,8 @@ pub(super) struct Ledger {
     reporters: Vec<(u128, u64)>,
     /// A running hash of the reports, which stands for the rows in the state's checksum.
     pub digest: u128,
+    /// The tenants that existed before rows had owners.
+    pub upgraded_tenants: BTreeSet<Owner>,
 }
 
 /// The ledger as it is written.
@@ -136,13 +154,15 @@ pub(super) struct LedgerImage {
     pub days: Vec<(u32, Vec<(Account, Amounts)>)>,
     pub reporters: Vec<(u128, u64)>,
     pub digest: u128,
+    pub upgraded_tenants: Vec<Owner>,
 }
 
 impl Ledger {
     pub fn image(&self) -> LedgerImage {
         let rows = |day: &Day| Vec::from_iter(day.iter().map(|(account, amounts)| (account.clone(), amounts.clone())));
         let days = self.days.iter().map(|(number, day)| (*number, rows(day))).collect();
-        LedgerImage { days, reporters: self.reporters.clone(), digest: self.digest }
+        let upgraded_tenants = self.upgraded_tenants.iter().copied().collect();
+        LedgerImage { days, reporters: self.reporters.clone(), digest: self.digest, upgraded_tenants }
     }
 
     pub fn restore(image: LedgerImage) -> Result<Self, &'static str> {
@@ -157,7 +177,8 @@ impl Ledger {
         if days.len() > DAYS_MAX || image.reporters.len() > REPORTERS_MAX {
             return Err("the usage is over a limit");
         }
-        Ok(Self { days, reporters: image.reporters, digest: image.digest })
+        let upgraded_tenants = BTreeSet::from_iter(image.upgraded_tenants);
+        Ok(Self { days, reporters: image.reporters, digest: image.digest, upgraded_tenants })
     }
 
     fn add(&mut self, report: &Report, archive: &[u8]) {
@@ -193,6 +214,15 @@ impl Cluster {
         self.usage.days.iter().map(|(number, day)| (*number, day.clone())).collect()
     }
 
+    /// The rows of the tenant with this name and owner.
+    #[must_use]
+    pub fn own_usage(&self, tenant: &str, owner: Option<Owner>) -> OwnRows {
+        let is_upgraded = owner.is_some_and(|owner| self.usage.upgraded_tenants.contains(&owner));
+        // The default tenant cannot be deleted, so no other has had its name.
+        let includes_unowned = tenant == DEFAULT_TENANT || is_upgraded || legacy::awaits_upgrade(self);
+        OwnRows { tenant: tenant.into(), owner, includes_unowned }
+    }
+
     /// `archive` is the report as the log stores it, for the ledger's digest.
     pub(super) fn record_usage(&mut self, report: &Report, archive: &[u8]) -> Answer {
         let is_bounded = |(account, amounts): &(Account, Amounts)| account.is_bounded() && amounts.0.len() <= QUANTITIES_MAX;
@@ -215,7 +245,7 @@ mod tests {
     fn report(reporter: u128, number: u64, day: u32, tenants: usize) -> Entry {
         let mut amounts = Amounts::default();
         amounts.add(Quantity::Requests, 1);
-        let row = |tenant| (Account::new(&format!("t{number}-{tenant}"), "", "m", false), amounts.clone());
+        let row = |tenant| (Account { tenant: format!("t{number}-{tenant}"), ..Account::default() }, amounts.clone());
         Entry::Usage(Report { reporter, number, day, rows: (0..tenants).map(row).collect() })
     }
 
@@ -287,7 +317,8 @@ mod tests {
     #[test]
     fn the_largest_report_fits_into_a_log_entry() {
         let name = "x".repeat(NAME_BYTES_MAX);
-        let rows = vec![(Account::new(&name, &name, &name, false), Amounts(vec![1; QUANTITIES_MAX])); REPORT_ROWS_MAX];
+        let account = Account { tenant: name.clone(), owner: Some(Owner(1)), key: name.clone(), model: name, is_flex: false };
+        let rows = vec![(account, Amounts(vec![1; QUANTITIES_MAX])); REPORT_ROWS_MAX];
         assert!(Entry::Usage(Report { rows, ..Report::default() }).encode().len() < 1 << 20);
     }
 }

@@ -7,6 +7,7 @@ use millrace_cluster::cluster::{
     API_KEYS_MAX, Answer, ApiKeyDigest, Checksum, Cluster, ClusterVersion, Command, Entry, LoggedEntry, PolicyAnswer,
     PolicyCommand, Setting, TenantSetting,
 };
+use millrace_types::identity::TenantKey;
 use millrace_types::ids::ReplicaId;
 use millrace_types::message::Role;
 
@@ -135,8 +136,40 @@ fn an_old_report_that_is_proposed_again_counts_once() {
     apply(&mut cluster, &unreported.encode());
 
     let (day, rows) = &cluster.usage()[0];
-    let amounts = &rows[&Account::new("acme", "01ab23cd", "m", true)];
+    let amounts = &rows[&Account { tenant: "acme".into(), owner: None, key: "01ab23cd".into(), model: "m".into(), is_flex: true }];
     assert_eq!((*day, amounts.get(Quantity::Requests), amounts.get(Quantity::SharedKibSeconds)), (20_000, 2, 9));
+}
+
+#[test]
+fn old_usage_stays_with_the_tenant_that_had_its_name_at_the_upgrade() {
+    let create = |key| Command::PutTenant { name: "acme".into(), key: TenantKey([key; 32]) };
+    let row = |key: Option<u8>| Account {
+        tenant: "acme".into(),
+        owner: key.map(|key| TenantKey([key; 32]).owner()),
+        ..Account::default()
+    };
+    // Whether today's tenant reads an old row, one of the first tenant, and one of the second.
+    let reads = |cluster: &Cluster| {
+        let restored = Cluster::restore(&cluster.snapshot()).unwrap();
+        let own = restored.own_usage("acme", restored.tenant("acme").map(TenantKey::owner));
+        assert!(!own.contains(&Account { tenant: "other".into(), ..row(None) }));
+        [None, Some(1), Some(2)].map(|key| own.contains(&row(key)))
+    };
+
+    let mut cluster = restored("usage-snapshot v7");
+    apply(&mut cluster, &in_format_5(create(1)));
+    assert_eq!(reads(&cluster), [true, true, false]);
+
+    apply(&mut cluster, &Entry::RaiseVersion { to: ClusterVersion::CURRENT.number() }.encode());
+    assert_eq!(reads(&cluster), [true, true, false]);
+
+    apply(&mut cluster, &Command::Policy(PolicyCommand::DeleteTenant { name: "acme".into() }).encode());
+    apply(&mut cluster, &create(2).encode());
+    assert_eq!(reads(&cluster), [false, false, true]);
+
+    // A request can come before the default tenant is created.
+    let early = Account { tenant: "default".into(), ..Account::default() };
+    assert!(cluster.own_usage("default", Some(TenantKey([3; 32]).owner())).contains(&early));
 }
 
 #[test]

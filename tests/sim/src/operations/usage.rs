@@ -30,7 +30,7 @@ pub fn usage_and_restarts(seed: u64) {
         let is_busy = round < BUSY_ROUNDS;
         for (host, outbox) in outboxes.iter_mut().enumerate() {
             if is_busy {
-                outbox.add(round, Account::new(&format!("tenant-{host}"), "", "m", false), &one);
+                outbox.add(round, Account { tenant: format!("tenant-{host}"), ..Account::default() }, &one);
             }
             // The answer to a report that was committed is lost now and then.
             let is_answered = !is_busy || world.random.chance(600);

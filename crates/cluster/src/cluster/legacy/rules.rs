@@ -37,6 +37,17 @@ pub(in crate::cluster) fn replay(cluster: &mut Cluster, entry: &Entry) -> Answer
     }
 }
 
+/// Whether the state has had only entries of these versions.
+pub(in crate::cluster) fn awaits_upgrade(cluster: &Cluster) -> bool {
+    cluster.version <= ClusterVersion(7)
+}
+
+/// Prepares the state for its first newer entry, which has the same index on every replica.
+pub(in crate::cluster) fn upgrade(cluster: &mut Cluster) {
+    // Old usage names its tenant and no owner. The tenants that have those names now keep reading it, and later ones do not.
+    cluster.usage.upgraded_tenants = cluster.policy.tenants().map(|(_, tenant)| tenant.key.owner()).collect();
+}
+
 const fn raises_to(entry: &Entry) -> ClusterVersion {
     match entry {
         Entry::SetTenantSettings { .. } | Entry::Adapters(_) => ClusterVersion(4),
