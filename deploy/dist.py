@@ -34,25 +34,6 @@ WHEEL_GOLDEN = (
 )
 # The files in docs/ that build the manual.
 NOT_MANUAL = ("*build.py", "generate_cli.py", "book.toml", "site.css", "__pycache__")
-# Symbols that tell little in a backtrace or a profile, and would take the control image over 100 MB.
-UNUSED_SYMBOLS = (
-    # The compiler's labels
-    "GCC_except_table*",
-    "anon.*",
-    ".L*",
-    # Destructors
-    "*drop_in_place*",
-    "*ops..drop..Drop*",
-    "*drop_slow*",
-    "*dying_next*",
-    # Formatting, and the standard library's shims
-    "*3fmt17h*",
-    "*core5error5Error*",
-    "*core3ops8function*",
-    "*raw_vec*",
-    # Parsing the command line
-    "*clap_builder*",
-)
 
 
 class DistError(Exception):
@@ -76,8 +57,7 @@ def fill(binaries: Path, package: Path) -> None:
     libraries = copy_programs(binaries, package)
     # Symbols are a quarter of a program. The coordinator and the nodes keep theirs, for backtraces and profiles.
     subprocess.run(["strip", package / "bin/millctl", package / "bin/millproxy"], check=True)
-    unused = [f"--strip-symbol={pattern}" for pattern in UNUSED_SYMBOLS]
-    subprocess.run(["strip", "--wildcard", *unused, package / "bin/coordinator"], check=True)
+    detach_symbols(package / "bin/coordinator")
     if not (libraries / "libtorch_cpu.so").is_file():
         raise DistError(f"LibTorch is no longer in {libraries}: run `make setup`")
     for folder in ("lib", "setup"):
@@ -142,6 +122,14 @@ def relocate(binary: Path) -> Path:
         raise DistError(f"{binary.name} lacks the rpath of deploy/libtorch_rpath.rs: run `cargo build --release`")
     binary.write_bytes(binary.read_bytes().replace(rpath[1], RELATIVE_RPATH.ljust(len(rpath[1]), b"\0"), 1))
     return Path(os.fsdecode(rpath[2]))
+
+
+def detach_symbols(binary: Path) -> None:
+    """Moves a program's symbols to a file that backtraces, gdb and perf find, and that an image can leave out."""
+    symbols = binary.parent / ".debug" / f"{binary.name}.debug"
+    symbols.parent.mkdir(exist_ok=True)
+    subprocess.run(["objcopy", "--only-keep-debug", binary, symbols], check=True)
+    subprocess.run(["objcopy", "--strip-all", f"--add-gnu-debuglink={symbols}", binary], check=True)
 
 
 def is_elf(path: Path) -> bool:

@@ -84,6 +84,10 @@ class Packages(Case):
         self.dist("--prefix", "prefix")
         self.assert_serves(self.dir / "prefix/bin/millctl", self.dir / "prefix/lib/millrace")
 
+        programs = self.dir / "prefix/lib/millrace/bin"
+        self.assertIn(".gnu_debuglink", self.command("readelf", "--sections", "--wide", programs / "coordinator"))
+        self.assertIn(" T main\n", self.command("nm", "--extern-only", programs / ".debug/coordinator.debug"))
+
     def test_an_error_leads_to_a_page_of_the_installed_manual(self):
         self.dist("--prefix", "prefix")
         millctl, manual = self.dir / "prefix/bin/millctl", self.dir / "prefix/lib/millrace/share/doc/docs"

@@ -23,7 +23,7 @@ BYTES: dict[str, int] = {}
 
 def build_all(binaries: Path) -> None:
     dist.stage(binaries, PACKAGE)
-    linked = run("ldd", *(PACKAGE / "bin").iterdir())
+    linked = run("ldd", *(PACKAGE / "bin" / name for name in dist.PROGRAMS))
     system = {path for path in re.findall(r"(/\S+) \(0x", linked) if not path.startswith(str(PACKAGE))}
     # The distroless base has CA certificates, and Debian's slim one has none.
     from_scratch("slim", {path: path for path in system}, "ENV PATH=/usr/bin")
