@@ -37,12 +37,12 @@ pub(in crate::cluster) fn replay(cluster: &mut Cluster, entry: &Entry) -> Answer
     }
 }
 
-/// Whether the state has had only entries of these versions.
+/// Whether the cluster has applied no entry newer than cluster version 7.
 pub(in crate::cluster) fn awaits_upgrade(cluster: &Cluster) -> bool {
     cluster.version <= ClusterVersion(7)
 }
 
-/// Prepares the state for its first newer entry, which has the same index on every replica.
+/// Runs before the first entry newer than cluster version 7. That entry has the same index on every replica, so all agree.
 pub(in crate::cluster) fn upgrade(cluster: &mut Cluster) {
     // Old usage names its tenant and no owner. The tenants that have those names now keep reading it, and later ones do not.
     cluster.usage.upgraded_tenants = cluster.policy.tenants().map(|(_, tenant)| tenant.key.owner()).collect();
