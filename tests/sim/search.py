@@ -25,7 +25,6 @@ WORLDS = (
     "--tiers --windows",
     "--histories",
     "--places",
-    "--fairness",
     "--poison",
     "--no-quorum",
     "--migration",

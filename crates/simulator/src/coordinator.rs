@@ -9,6 +9,7 @@ use millrace_control::drive::InMemory;
 use millrace_control::gateway::Gateway;
 use millrace_control::models::{Models, Served, Weights};
 use millrace_control::pause::Answered;
+use millrace_control::queue::WaitReason;
 use millrace_control::rotation::{GatewayLoad, Rotation};
 use millrace_control::routing::Routing;
 use millrace_control::types::{DEFAULT_TENANT, Output, RequestSpec, SubmitError};
@@ -99,6 +100,14 @@ impl Simulator {
             |(name, coordinator): (u8, &Coordinator)| GatewayLoad::new(&[name], coordinator.machine.gateway().registry.running());
         let home = Rotation::home(spec.session, &Vec::from_iter((0..).zip(&self.coordinators).map(load)));
         let at = self.rotation.next_of(self.base + Duration::from_micros(self.now.0), prompt, home) % self.coordinators.len();
+        self.submit_at(at, number, spec)
+    }
+
+    /// [`Self::submit`] for a client that talks to one gateway, counted from 0.
+    ///
+    /// # Errors
+    /// The gateway refuses it.
+    pub fn submit_at(&mut self, at: usize, number: u64, spec: RequestSpec) -> Result<(), SubmitError> {
         self.idle.request_began();
         self.coordinate(at, |machine, now| machine.submit(now, request_id(number), spec))
             .inspect_err(|_| self.idle.request_ended(self.now))
@@ -109,6 +118,12 @@ impl Simulator {
         let id = RequestId(!request_id(number).0);
         let at = number as usize % self.coordinators.len();
         self.coordinate(at, |machine, now| machine.gateway().prefill_during_pause(now, id, history, answered, None));
+    }
+
+    /// What a request waits for at its gateway; `None` if it does not wait there.
+    #[must_use]
+    pub fn waits_for(&self, number: u64) -> Option<WaitReason> {
+        self.gateways().find_map(|gateway| gateway.waits_for(request_id(number))).map(|(reason, _)| reason)
     }
 
     /// The client of a request leaves.

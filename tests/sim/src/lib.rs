@@ -21,7 +21,6 @@ mod clients;
 pub mod corruption;
 mod engine;
 mod event;
-pub mod fairness;
 mod fault;
 mod gateway;
 mod group;

@@ -5,7 +5,6 @@ use std::process::ExitCode;
 
 use anstream::println;
 use clap::Parser;
-use millrace_sim::fairness::{IDLE_NODES, SCENARIOS, deadlines};
 use millrace_sim::{Options, run, run_large};
 
 /// Runs the whole cluster deterministically, with faults, and checks every invariant after every event.
@@ -38,9 +37,6 @@ struct Arguments {
     /// Run the worlds in which a model with windows or states must hit at its breakpoints and marks.
     #[arg(long)]
     places: bool,
-    /// Run the overloaded clusters that check the gateways' queues and sessions.
-    #[arg(long)]
-    fairness: bool,
     /// Run the worlds with a request that ends its nodes, and those with a run of lost nodes.
     #[arg(long)]
     poison: bool,
@@ -89,8 +85,7 @@ fn main() -> ExitCode {
     if let Some(corruptions) = arguments.corruptions {
         return corrupt(arguments.seed, corruptions);
     }
-    let Arguments { seed, steps, seeds, trace, tiers, histories, fairness, poison, no_quorum, migration, nodes, seconds, .. } =
-        arguments;
+    let Arguments { seed, steps, seeds, trace, tiers, histories, poison, no_quorum, migration, nodes, seconds, .. } = arguments;
     for seed in seed..seed.saturating_add(seeds) {
         let world = || match nodes {
             Some(nodes) => run_large(seed, nodes.into(), seconds).to_string(),
@@ -112,10 +107,6 @@ fn main() -> ExitCode {
             }
             None if no_quorum => format!("seed {seed}: {} requests served without a quorum", millrace_sim::quorum::run(seed)),
             None if migration => migrate(seed, steps),
-            None if fairness => {
-                let all = SCENARIOS.iter().chain(&deadlines::SCENARIOS).chain([&IDLE_NODES]);
-                Vec::from_iter(all.map(|(name, scenario)| format!("seed {seed}, {name}: {}", scenario(seed)))).join("\n")
-            }
             None => run(Options { seed, steps, trace }).to_string(),
         };
         let world = || {

@@ -9,10 +9,10 @@ use std::collections::BTreeMap;
 use std::panic::{self, PanicHookInfo, catch_unwind};
 
 use anstream::println;
+use millrace_judge::cases::{self, deadlines, mixed};
 use millrace_types::planted::{Area, Bug, plant};
 
-use crate::fairness::{deadlines, mixed};
-use crate::{Options, fairness, operations, run};
+use crate::{Options, operations, run};
 
 /// Seeds for a bug of the queue. Their scenarios are long, and the first few cover every variant.
 const QUEUE_SEEDS: u64 = 6;
@@ -190,8 +190,8 @@ impl Mutant {
         }
     }
 
-    /// The name of its kind of world, and the scenario if that is one of [`fairness`].
-    fn world(self) -> (&'static str, Option<fairness::Scenario>) {
+    /// The name of its kind of world, and the scenario if that is one of the judge's.
+    fn world(self) -> (&'static str, Option<cases::Case>) {
         match self {
             _ if scripts::of(self).is_some() => (self.describe().1, None),
             Self(Area::Operation, bug) => (bug.what(), None),
@@ -200,13 +200,13 @@ impl Mutant {
             Self(Area::Tier, Bug::ReadOvertakesWrite) => ("storage driver", None),
             Self(Area::Tier, bug) if loses_states(bug) => ("places", None),
             Self(Area::Tier, _) => ("tiers", None),
-            Self(Area::Queue, Bug::LightWaits) => ("light tenant", Some(fairness::light_tenant)),
-            Self(Area::Queue, Bug::LongPromptStarves) => ("starvation", Some(fairness::starvation)),
-            Self(Area::Queue, Bug::WindowLeaks) => ("impatience", Some(fairness::impatience)),
-            Self(Area::Queue, Bug::SessionsThrash) => ("sessions", Some(fairness::sessions)),
-            Self(Area::Queue, Bug::SessionsUnshared | Bug::HeldForGood) => ("two tenants", Some(fairness::sessions_of_two_tenants)),
-            Self(Area::Queue, Bug::HeldBesideIdleNodes) => ("idle nodes", Some(fairness::idle_nodes)),
-            Self(Area::Queue, Bug::ReserveUnbounded) => ("large tool results", Some(fairness::large_tool_results)),
+            Self(Area::Queue, Bug::LightWaits) => ("light tenant", Some(cases::light_tenant)),
+            Self(Area::Queue, Bug::LongPromptStarves) => ("starvation", Some(cases::starvation)),
+            Self(Area::Queue, Bug::WindowLeaks) => ("impatience", Some(cases::impatience)),
+            Self(Area::Queue, Bug::SessionsThrash) => ("sessions", Some(cases::sessions)),
+            Self(Area::Queue, Bug::SessionsUnshared | Bug::HeldForGood) => ("two tenants", Some(cases::sessions_of_two_tenants)),
+            Self(Area::Queue, Bug::HeldBesideIdleNodes) => ("idle nodes", Some(cases::idle_nodes)),
+            Self(Area::Queue, Bug::ReserveUnbounded) => ("large tool results", Some(cases::large_tool_results)),
             Self(Area::Queue, Bug::FullPoolRetried) => ("full decode pools", Some(crate::tiers::histories::full_pools::burst)),
             Self(Area::Queue, Bug::WaitCostsNothing) => ("a full node beside a free one", Some(mixed::full_beside_free)),
             Self(Area::Queue, Bug::ReservationIgnored | Bug::ReservationsLocal) => {
@@ -217,7 +217,7 @@ impl Mutant {
             Self(Area::Queue, Bug::FlexLocal) => ("flex work at another gateway", Some(mixed::flex_elsewhere)),
             Self(Area::Queue, Bug::ChargesLocal) => ("tenants at different gateways", Some(mixed::tenants_apart)),
             Self(Area::Queue, Bug::StepsUnshared) => ("shared steps", Some(mixed::shared_steps)),
-            Self(Area::Queue, _) => ("weights", Some(fairness::weights)),
+            Self(Area::Queue, _) => ("weights", Some(cases::weights)),
             Self(Area::Schedule, Bug::NobodyYields) => ("yielding", Some(deadlines::yielding)),
             Self(Area::Schedule, Bug::RefusalForgotten) => ("long prompts", Some(deadlines::long_prompts)),
             Self(Area::Schedule, Bug::LateRefused) => ("serving late", Some(deadlines::serving_late)),

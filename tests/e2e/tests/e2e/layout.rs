@@ -25,7 +25,7 @@ const FLOORS: &[&[&str]] = &[
     &["millrace-scheduler", "millrace-cluster", "millrace-checkpoint", "millrace-net", "millrace-telemetry", "millrace-kernels"],
     &["millrace-control", "millrace-storage", "millrace-adapters", "millrace-options", "millrace-timing"],
     &["millrace-api", "millrace-model", "millrace-node", "millrace-simulator"],
-    &["millrace-proxy", "millrace-node-main", "millload"],
+    &["millrace-proxy", "millrace-node-main", "millload", "millrace-judge"],
     &["coordinator", "millctl", "prefill-node", "decode-node"],
     &["millrace-e2e", "millrace-sim", "millrace-load"],
     &["millrace-fuzz"],

@@ -1,6 +1,5 @@
 //! The simulator's integration tests, in one executable.
 
-mod fairness;
 mod planted;
 mod quick;
 mod seeds;

@@ -1,24 +1,24 @@
-//! The gateways' queues and sessions under overload, in virtual time.
+//! The dispatcher's rules under load, in virtual time.
 
-use millrace_sim::fairness::{self, Scenario, deadlines, mixed};
+use millrace_judge::cases::{self, Case, deadlines, mixed};
 
-fn holds(scenario: Scenario, seeds: u64) {
-    (1..=seeds).for_each(|seed| println!("seed {seed}: {}", scenario(seed)));
+fn holds(case: Case, seeds: u64) {
+    (1..=seeds).for_each(|seed| println!("seed {seed}: {}", case(seed)));
 }
 
 #[test]
 fn quick_a_flood_at_most_doubles_a_light_tenants_ttft() {
-    holds(fairness::light_tenant, 6);
+    holds(cases::light_tenant, 6);
 }
 
 #[test]
 fn quick_short_prompts_do_not_starve_a_long_one() {
-    holds(fairness::starvation, 1);
+    holds(cases::starvation, 1);
 }
 
 #[test]
 fn quick_clients_that_leave_do_not_close_the_queue() {
-    holds(fairness::impatience, 1);
+    holds(cases::impatience, 1);
 }
 
 #[test]
@@ -34,12 +34,12 @@ fn quick_serving_late_refuses_nothing() {
 
 #[test]
 fn quick_nobody_waits_beside_idle_nodes() {
-    holds(fairness::idle_nodes, 3);
+    holds(cases::idle_nodes, 3);
 }
 
 #[test]
 fn quick_large_tool_results_hold_nobody_in_a_cache_that_is_half_full() {
-    holds(fairness::large_tool_results, 3);
+    holds(cases::large_tool_results, 3);
 }
 
 #[test]
@@ -98,12 +98,12 @@ mod slow {
 
     #[test]
     fn sessions_that_outgrow_memory_take_turns() {
-        holds(fairness::sessions, 2);
+        holds(cases::sessions, 2);
     }
 
     #[test]
     fn one_tenants_sessions_do_not_keep_anothers_out() {
-        holds(fairness::sessions_of_two_tenants, 2);
+        holds(cases::sessions_of_two_tenants, 2);
     }
 
     #[test]
@@ -113,6 +113,6 @@ mod slow {
 
     #[test]
     fn backlogged_tenants_get_service_within_a_tenth_of_their_weights() {
-        holds(fairness::weights, 4);
+        holds(cases::weights, 4);
     }
 }

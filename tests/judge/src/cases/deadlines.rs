@@ -1,13 +1,15 @@
-//! An overloaded node under an SLO. A step takes 10 ms, and 0.1 ms for each token.
+//! An overloaded node under an SLO.
 //!
 //! I19: what is served meets the TPOT SLO, a large prompt yields to several small ones but is not refused again and again, tenants are
 //! served by their weights, and an operator who chose to serve late refuses nothing.
 
-use super::fleet::{Client, Record, SECOND_US, Shape, Slo};
-use super::{Scenario, engine_us, simulate};
+use super::{Case, simulate};
+use crate::SECOND_US;
+use crate::clients::Client;
+use crate::cluster::{Shape, Slo};
+use crate::outcome::{Outcome, Record};
 
-/// All scenarios.
-pub const SCENARIOS: [(&str, Scenario); 6] = [
+pub(super) const CASES: [(&str, Case); 6] = [
     ("token deadlines", tokens),
     ("a burst of sequences", burst),
     ("yielding", yielding),
@@ -33,7 +35,7 @@ fn once() -> Client {
 }
 
 fn ttft_us(record: &Record) -> Option<u64> {
-    Some(record.tokens.first()?.since(record.sent))
+    Some(record.token_times_us.first()? - record.sent_us)
 }
 
 /// More sequences than a step has time for, and prompts that would take all the time that they got.
@@ -48,10 +50,9 @@ pub fn burst(seed: u64) -> String {
 }
 
 fn meet_the_tpot(seed: u64, clients: &[Client]) -> String {
-    let records = simulate(seed, &shape(4_000, 20), &after_warm_up(clients), 45);
-    let tpot_us =
-        |record: &Record| record.tokens[record.tokens.len() - 1].since(record.tokens[0]) / (record.tokens.len() as u64 - 1);
-    let tpots_us: Vec<u64> = records.iter().filter(|record| record.ended.is_some()).map(tpot_us).collect();
+    let outcome = simulate(seed, &shape(4_000, 20), &after_warm_up(clients), 45);
+    let tpot_us = |times_us: &[u64]| (times_us[times_us.len() - 1] - times_us[0]) / (times_us.len() as u64 - 1);
+    let tpots_us = Vec::from_iter(outcome.of(|record| record.ended_us.is_some()).map(|record| tpot_us(&record.token_times_us)));
     let (served, slow) = (tpots_us.len(), tpots_us.iter().filter(|tpot_us| **tpot_us > 20_000).count());
     assert!(served > 150 && slow == 0, "I19: {slow} of {served} answers miss the TPOT SLO");
     format!("{served} answers, the slowest with a TPOT of {} us", tpots_us.iter().max().unwrap_or(&0))
@@ -61,15 +62,15 @@ fn meet_the_tpot(seed: u64, clients: &[Client]) -> String {
 pub fn yielding(seed: u64) -> String {
     let prompt = |from_ms: u64, prompt_tokens| Client { from_us: from_ms * 1000, prompt_tokens, ..once() };
     let clients = [vec![prompt(0, 20_000), prompt(500, 30_000)], vec![prompt(1000, 5_000); 8]].concat();
-    let records = simulate(seed, &shape(6_000, 1_000), &after_warm_up(&clients), 15);
-    let is_on_time = |record: &&Record| record.prompt_tokens == 5_000 && ttft_us(record).is_some_and(|us| us <= 6 * SECOND_US);
-    let on_time = records.iter().filter(is_on_time).count();
+    let outcome = simulate(seed, &shape(6_000, 1_000), &after_warm_up(&clients), 15);
+    let is_on_time = |record: &Record| record.prompt_tokens == 5_000 && ttft_us(record).is_some_and(|us| us <= 6 * SECOND_US);
+    let on_time = outcome.of(is_on_time).count();
     assert_eq!(on_time, 8, "I19: small prompts are late behind a large one");
     format!("{on_time} small prompts are on time")
 }
 
 /// One client with long prompts, among more short ones than the node can compute in time.
-fn crowded(seed: u64, serves_late: bool) -> Vec<Record> {
+fn crowded(seed: u64, serves_late: bool) -> Outcome {
     let short = Client { prompt_tokens: 500, pause_us: SECOND_US / 10, ..once() };
     let clients = [vec![short; 24], vec![Client { from_us: SECOND_US, prompt_tokens: 7_000, ..short }]].concat();
     let slo = Some(Slo { ttft_ms: 1_000, tpot_ms: 1_000, serves_late });
@@ -78,11 +79,11 @@ fn crowded(seed: u64, serves_late: bool) -> Vec<Record> {
 
 /// The long prompts get their turn.
 pub fn long_prompts(seed: u64) -> String {
-    let records = crowded(seed, false);
+    let outcome = crowded(seed, false);
     let refusals: Vec<bool> =
-        records.iter().filter(|record| record.prompt_tokens == 7_000).map(|record| record.is_refused).collect();
+        outcome.of(|record| record.prompt_tokens == 7_000).map(|record| record.refused_us.is_some()).collect();
     let in_a_row = refusals.split(|is_refused| !is_refused).map(<[bool]>::len).max().unwrap_or(0);
-    let served = records.iter().filter(|record| record.prompt_tokens == 7_000 && record.ended.is_some()).count();
+    let served = outcome.of(|record| record.prompt_tokens == 7_000 && record.ended_us.is_some()).count();
     assert!(
         (1..=2).contains(&in_a_row) && served >= 2,
         "I19: {in_a_row} long prompts are refused in a row, and {served} are served"
@@ -92,8 +93,8 @@ pub fn long_prompts(seed: u64) -> String {
 
 /// Nothing is refused, and nothing starves.
 pub fn serving_late(seed: u64) -> String {
-    let records = crowded(seed, true);
-    let (refused, ttft_s) = (records.iter().filter(|record| record.is_refused).count(), super::ttft_max_s(records.iter(), 60));
+    let outcome = crowded(seed, true);
+    let (refused, ttft_s) = (outcome.refused(|_| true), outcome.ttft_max_s(|_| true));
     assert!(refused == 0 && (1.0..40.0).contains(&ttft_s), "I19: {refused} requests are refused, and one waits for {ttft_s:.1} s");
     format!("longest TTFT {ttft_s:.1} s")
 }
@@ -104,8 +105,8 @@ pub fn weights(seed: u64) -> String {
     let client = |tenant, prompt_tokens| Client { tenant, prompt_tokens, pause_us: SECOND_US / 10, ..once() };
     let clients = [vec![client(0, 500); 40], vec![client(1, 3_000); 10]].concat();
     let shape = Shape { weights: weights.into(), ..shape(2_000, 1_000) };
-    let records = simulate(seed, &shape, &after_warm_up(&clients), 60);
-    let [first, second] = [0, 1].map(|tenant| engine_us(&records, &shape, tenant, 10) / weights[tenant] as f64);
+    let outcome = simulate(seed, &shape, &after_warm_up(&clients), 60);
+    let [first, second] = [0, 1].map(|tenant| outcome.engine_us(tenant, 10) / weights[tenant] as f64);
     assert!((0.85..=1.15).contains(&(first / second)), "I19: service per weight is {first:.0} to {second:.0}");
     format!("weights {weights:?}: service per weight {:.3} to 1", first / second)
 }
