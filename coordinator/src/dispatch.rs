@@ -121,7 +121,7 @@ impl Dispatcher {
         gateway.registry.raise_capacity((millrace_host::Limit::tightest().bytes / MEMORY_PER_REQUEST_BYTES) as usize);
         let wakers = Arc::<Wakers>::default();
         let woken = wakers.clone();
-        gateway.enable_queue(move |id| woken.wake(id));
+        gateway.wake_with(move |id| woken.wake(id));
         Self(Arc::new(Inner {
             memory: Budget::default(),
             gateway,

@@ -93,7 +93,7 @@ mod tests {
     use std::sync::Arc;
     use std::time::Instant;
 
-    use millrace_types::message::{EvictCount, Frame, Load};
+    use millrace_types::message::{EvictCount, Frame, Load, NodeReport, Role};
     use tokio::sync::mpsc;
 
     use super::*;
@@ -106,7 +106,7 @@ mod tests {
         let (sender, mut sent) = mpsc::unbounded_channel();
         let nodes = Arc::new(crate::nodes::Nodes::default());
         let link = nodes.connect(Instant::now(), "n", 1, Arc::new(move |frame| sender.send(frame).is_ok()));
-        nodes.heartbeat(Instant::now(), "n", link, NODE, Load::default());
+        nodes.reported(Instant::now(), "n", link, NodeReport::new(NODE, Role::Decode, Load::default()));
         let asking = nodes.clone();
         let report = tokio::spawn(async move { asking.orders.give(&asking, NODE, CacheTask::Verify, WAIT).await });
         let Some(Frame::CacheOrder(order)) = sent.recv().await else { panic!("an order") };

@@ -59,6 +59,8 @@ run.load = cargo build --release --bin millload && "$(release)/millload" check &
 	$(if $(PEERS),&& python3 -B tests/load/peers/agree.py --millload "$(release)/millload" --model '$(model)' --cache '$(cache)/peers' $(PEERS_ARGS))
 about.mixed = agents, chats and batches as tenants of one simulated cluster, and on mock nodes (ARGS=--parts, --only)
 run.mixed = $(call script,mixed)
+about.judge = the dispatcher on generated mixes and on overloads, simulated (ARGS=mixes, cases or loads)
+run.judge = cargo run --release --bin millrace-judge -- $(or $(ARGS),loads)
 about.matmul = matmul rates of the weight formats (ARGS=threads and columns)
 run.matmul = $(call example,matmul)
 about.mock-cluster = SLO attainment of real processes with a mock engine, beside the simulator's (TRACES=folder)

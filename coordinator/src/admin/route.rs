@@ -4,9 +4,7 @@ use std::time::Instant;
 
 use millrace_admin::Error;
 use millrace_admin::prompt::{HttpBody, Prompt};
-use millrace_admin::routes::{
-    self, Correction, Cost, Decisions, DecisionsQuery, Explanation, HotPrefix, NodeVerdict, Placement, Reads,
-};
+use millrace_admin::routes::{self, Cost, Decisions, DecisionsQuery, Explanation, HotPrefix, NodeVerdict, Placement, Reads};
 use millrace_control::gateway::Gateway;
 use millrace_control::place::{Explained, Filter as NodeFilter, Verdict};
 use millrace_control::reads::ReadPlan;
@@ -163,11 +161,6 @@ pub(super) fn decided(decision: &Decision, fallback: Option<Fallback>, name: &im
         cost: cost(&decision.cost),
         reason,
         fallback: fallback.map(|fallback| fallback.as_str().to_owned()),
-        correction: Correction {
-            prefill: factor(decision.prefill_speed.correction.prefill),
-            handover: factor(decision.prefill_speed.correction.handover),
-            step: factor(decision.decode_speed.correction.step),
-        },
         alternatives: alternatives.collect(),
     }
 }
@@ -192,10 +185,6 @@ fn reads(plan: &ReadPlan, name: &impl Fn(NodeId) -> String) -> Option<Reads> {
         prefill_queued_bytes: plan.queued_bytes[0],
         decode_queued_bytes: plan.queued_bytes[1],
     })
-}
-
-fn factor(ratio: millrace_control::route::correct::Ratio) -> f64 {
-    ratio.in_1024ths() as f64 / 1024.0
 }
 
 fn cost(cost: &Breakdown) -> Cost {

@@ -6,7 +6,7 @@ use std::time::Instant;
 use millrace_admin::members::Member;
 use millrace_admin::report::Warning;
 use millrace_admin::sessions::{Sessions, WorkingSet};
-use millrace_control::queue::QueueStats;
+use millrace_control::dispatcher::QueueStats;
 use millrace_telemetry::trace::unix_ms;
 
 use super::Admin;

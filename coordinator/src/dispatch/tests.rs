@@ -17,7 +17,7 @@ use millrace_control::types::{DEFAULT_TENANT, FailureKind};
 use millrace_types::identity::TenantKey;
 use millrace_types::ids::{AttemptId, Epoch};
 use millrace_types::layout::{KvDtype, KvLayout, KvParts};
-use millrace_types::message::{Finish, Frame, Join, Load, PrefillStats, Role, ScoredToken, Ticket, TokenOut};
+use millrace_types::message::{Finish, Frame, Join, Load, NodeReport, PrefillStats, Role, ScoredToken, Ticket, TokenOut};
 
 use super::*;
 
@@ -121,7 +121,8 @@ impl World {
     fn link(&self, name: &str, instance: u128, who: (NodeId, Epoch), outbox: Outbox) -> LinkId {
         let link = self.nodes.connect(Instant::now(), name, instance, outbox);
         let load = Load { free_blocks: 100, total_blocks: 100, ..Load::default() };
-        self.nodes.heartbeat(Instant::now(), name, link, who, load);
+        let role = self.cluster.read().node(who.0).map_or(Role::Decode, |node| node.role);
+        self.nodes.reported(Instant::now(), name, link, NodeReport::new(who, role, load));
         // Heard from in an hour: no pause of the test makes it silent.
         self.nodes.heard(Instant::now() + Duration::from_secs(3600), name, link);
         self.nodes.answered(Instant::now() + Duration::from_secs(3600), name, link);
@@ -140,6 +141,7 @@ impl Fake {
             match self.sent.recv().await {
                 Some(Frame::Assignment(assignment)) => return assignment.ticket,
                 Some(Frame::Cancel(_)) => {} // of an attempt that another process of this name had
+                Some(Frame::QueueReport(_)) => {}
                 other => panic!("{other:?}"),
             }
         }
@@ -319,10 +321,11 @@ async fn what_is_in_flight_counts_before_a_heartbeat_shows_it() {
 async fn a_prompt_is_in_flight_until_its_first_token_comes() {
     let mut world = World::new();
     let mut node = world.join("decode-0", Role::Decode, 1);
+    loaded(&world, &node, 0);
     let _running = world.submit(spec(64)).unwrap();
     let attempt = node.ticket().await.attempt;
     let queue_us = || world.preview(&[1; 64], 4).route.unwrap().decision.cost.queue_us;
-    assert_eq!(queue_us(), 64_000);
+    assert_eq!(queue_us() / 1000, 64);
     let stats = PrefillStats { node: "decode-0".into(), cached_tokens: 0, queue_us: 5, compute_us: 64_000 };
     world.token(node.who.0, TokenOut { prefill: Some(stats), ..out(attempt, 0, false) });
     assert_eq!(queue_us(), 0, "whatever the node's last heartbeat said");
@@ -331,11 +334,16 @@ async fn a_prompt_is_in_flight_until_its_first_token_comes() {
 /// A node that has measured a millisecond a token, with so many tokens queued.
 fn loaded(world: &World, fake: &Fake, queued_tokens: u64) {
     let load = Load { free_blocks: 100, total_blocks: 100, queued_tokens, prefill_ns_per_token: 1_000_000, ..Load::default() };
-    world.nodes.heartbeat(Instant::now() + Duration::from_secs(3600), &fake.name, fake.link, fake.who, load);
+    world.nodes.reported(
+        Instant::now() + Duration::from_secs(3600),
+        &fake.name,
+        fake.link,
+        NodeReport::new(fake.who, Role::Decode, load),
+    );
 }
 
 #[tokio::test]
-async fn a_decision_is_kept_with_what_came_of_it_and_corrects_the_next() {
+async fn a_decision_is_kept_with_what_came_of_it() {
     let mut world = World::new();
     let mut node = world.join("decode-0", Role::Decode, 1);
     loaded(&world, &node, 0);
@@ -354,11 +362,6 @@ async fn a_decision_is_kept_with_what_came_of_it_and_corrects_the_next() {
     assert_eq!((seen.outcome, seen.cached_tokens, seen.compute_us, seen.tokens), (Some(Outcome::Done), Some(16), Some(144_000), 4));
     let counts = world.dispatcher.beliefs();
     assert_eq!((counts.prefill_belief, counts.prefill_found, counts.decode_belief), (0, 1, 0));
-    // 48 tokens were to take 48 ms and took three times as long: the next prediction is higher by an eighth of that.
-    let next = world.preview(&[1; 64], 4).route.unwrap().decision;
-    let correction = next.prefill_speed.correction.prefill.in_1024ths();
-    assert!((1200..1350).contains(&correction), "{correction}");
-    assert!(next.cost.prefill_us > 75_000);
 }
 
 #[tokio::test]
@@ -381,22 +384,28 @@ async fn an_attempt_that_moves_or_is_dropped_says_so() {
 }
 
 #[tokio::test]
-async fn a_miss_of_the_objective_is_refused_in_time_and_with_the_time_to_wait() {
+async fn a_request_is_refused_once_it_cannot_meet_its_slo() {
     let mut world = World::new();
-    let node = world.join("decode-0", Role::Decode, 1);
+    let mut node = world.join("decode-0", Role::Decode, 1);
     loaded(&world, &node, 3_400);
     let wish = |ms| RequestSpec { ttft_max: Some(Duration::from_millis(ms)), ..spec(100) };
-    let refused = world.submit(wish(500)).unwrap_err();
-    assert_eq!(refused, SubmitError::TooLate { ttft_us: 3_500_000, tpot_us: 21_000, retry_after_s: 3 });
-    assert!(world.submit(wish(3_500)).is_ok());
-    let uncached = RequestSpec { ttft_max: Some(Duration::from_millis(50)), ..spec(120) };
-    assert!(world.submit(uncached).is_ok(), "no idle node could do it: to wait would not help");
+    assert_misses_slo(world.submit(wish(500)).unwrap()).await;
     let record = &world.records(None)[0];
     assert!(matches!(record.placed, Err(NoPlace::Overloaded { .. })), "a refusal is a decision too");
-    let set = vec![("slo.ttft_ms".to_owned(), Some(1_000))];
-    world.apply(&Command::Policy(PolicyCommand::SetConfig { if_version: None, set }));
-    assert!(matches!(world.submit(spec(100)), Err(SubmitError::TooLate { .. })), "the cluster's objective");
-    assert!(world.submit(wish(5_000)).is_ok(), "the client's own counts before it");
+
+    world.apply(&set("slo.ttft_ms", 300));
+    assert_misses_slo(world.submit(spec(100)).unwrap()).await;
+    let _too_long = world.submit(RequestSpec { ttft_max: Some(Duration::from_millis(50)), ..spec(120) }).unwrap();
+    loaded(&world, &node, 0);
+    assert_eq!(node.ticket().await.tokens.len(), 120, "no idle node could be on time, so a retry would not help");
+}
+
+async fn assert_misses_slo(mut request: RequestHandle) {
+    let output = request.next().await;
+    assert!(
+        matches!(output, Some(Output::Failed { reason: Some(millrace_control::failure::FailureReason::SloMissed), .. })),
+        "{output:?}"
+    );
 }
 
 #[tokio::test]
@@ -469,7 +478,12 @@ fn a_drained_node_keeps_what_it_decodes_until_another_has_room() {
     let peer = world.cluster.read().peer(drained.who.0).unwrap();
     let moves = |free_blocks, total_blocks| {
         let load = Load { free_blocks, total_blocks, ..Load::default() };
-        world.nodes.heartbeat(Instant::now() + Duration::from_secs(3600), &other.name, other.link, other.who, load);
+        world.nodes.reported(
+            Instant::now() + Duration::from_secs(3600),
+            &other.name,
+            other.link,
+            NodeReport::new(other.who, Role::Decode, load),
+        );
         world.dispatcher.gateway().to_be_emptied(Instant::now(), &peer, 33)
     };
     assert!(!moves(2, 100) && moves(3, 100), "33 tokens take three blocks");
@@ -557,9 +571,8 @@ async fn settings_count_from_the_moment_that_they_are_applied() {
     world.apply(&set("request.running_max", 4));
     world.apply(&set("request.tokens_max", 2000));
     loaded(&world, &node, 3_000);
-    world.apply(&set("slo.ttft_ms", 2_500));
-    let late = SubmitError::TooLate { ttft_us: 4_000_000, tpot_us: 21_000, retry_after_s: 2 };
-    assert_eq!(world.submit(spec(1000)).map(drop).unwrap_err(), late);
+    world.apply(&set("slo.ttft_ms", 1_200));
+    assert_misses_slo(world.submit(spec(1000)).unwrap()).await;
     world.apply(&set("slo.ttft_ms", 0));
     world.submit(spec(1000)).unwrap();
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use millrace_control::queue::QUEUE_WAIT_MAX;
+use millrace_control::request::QUEUE_WAIT_MAX;
 use millrace_control::types::{RequestSpec, SubmitError};
 use tokio::sync::{Mutex, Notify};
 

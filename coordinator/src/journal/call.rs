@@ -161,7 +161,7 @@ impl Call {
                 max_tokens: sampling.max_new,
                 temperature: sampling.temperature,
                 top_p: sampling.top_p,
-                slo: request.slo(),
+                slo: request.slo,
             });
             record.id = request.answer_id();
             record.hold.clone_from(&spec.session_hold);

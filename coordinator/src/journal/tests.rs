@@ -11,7 +11,7 @@ use millrace_control::types::{FailureKind, NodeEvent, Output, RequestSpec};
 use millrace_types::identity::TenantKey;
 use millrace_types::ids::{NodeId, ReplicaId};
 use millrace_types::layout::{KvDtype, KvLayout, KvParts};
-use millrace_types::message::{Adapter, AdapterDigest, Finish, Join, Load, ModelIdentity, Role, ScoredToken, TokenOut};
+use millrace_types::message::{Adapter, AdapterDigest, Finish, Join, Load, ModelIdentity, NodeReport, Role, ScoredToken, TokenOut};
 use millrace_types::sampling::Sampling;
 use serde_json::{Value, json};
 
@@ -32,7 +32,7 @@ fn gateway(now: Instant) -> Gateway {
         panic!("joined")
     };
     let link = gateway.nodes.connect(now, "decode-1", 1, Arc::new(|_| true));
-    gateway.nodes.heartbeat(now, "decode-1", link, (node, epoch), Load::default());
+    gateway.nodes.reported(now, "decode-1", link, NodeReport::new((node, epoch), Role::Decode, Load::default()));
     gateway
 }
 

@@ -18,7 +18,6 @@ pub struct Placement {
     pub reason: String,
     /// Why it runs aggregated under `--route split`.
     pub fallback: Option<String>,
-    pub correction: Correction,
     pub alternatives: Vec<Alternative>,
 }
 
@@ -57,15 +56,6 @@ pub struct Cost {
     pub spread_us: i64,
     pub ttft_us: u64,
     pub tpot_us: u64,
-}
-
-/// The learned factors on the predicted times.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Correction {
-    pub prefill: f64,
-    pub handover: f64,
-    pub step: f64,
 }
 
 /// A prefix that is asked for often.

@@ -16,7 +16,9 @@ use millrace_control::types::{DEFAULT_TENANT, RequestSpec};
 use millrace_types::identity::TenantKey;
 use millrace_types::ids::{ReplicaId, RequestId, TokenId};
 use millrace_types::layout::{KvDtype, KvLayout, KvParts};
-use millrace_types::message::{BlockOp, Delta, Join, Load, ModelIdentity, Role, RoleReport, StepTimes, StoreLoad, TierLoad, Work};
+use millrace_types::message::{
+    BlockOp, Delta, Join, Load, ModelIdentity, NodeReport, Role, RoleReport, StepTimes, StoreLoad, TierLoad,
+};
 use millrace_types::sampling::Sampling;
 
 const SYSTEM_TOKENS: TokenId = 1024;
@@ -49,7 +51,6 @@ fn cluster(now: Instant, nodes: usize, has_slo: bool) -> Gateway {
     let model = ModelIdentity { name: "model".into(), weights: [1; 32], tokenizer: [2; 32], layout };
     let routing = Routing::new(now, Decisions::default());
     let gateway = Gateway::serving(ReplicaId(1), Models::single(model.clone()), Arc::default(), Arc::default(), routing);
-    gateway.enable_queue(|_| {});
     let apply = |command: Command| {
         let mut cluster = gateway.cluster.write();
         let index = cluster.applied() + 1;
@@ -78,12 +79,12 @@ fn cluster(now: Instant, nodes: usize, has_slo: bool) -> Gateway {
             ..Load::default()
         };
         let link = gateway.nodes.connect(now, &name, 1, Arc::new(|_| true));
-        gateway.nodes.heartbeat(now, &name, link, (node, epoch), load);
-        gateway.nodes.reported_tiers(&name, link, tiers.clone());
-        let mut work = Work { times: StepTimes::linear(7_000, 100, 22), sequences: load.running, ..Work::default() };
-        work.backlog_us = work.times.prompt_us(0, load.queued_tokens);
-        gateway.nodes.reported_role(&name, link, RoleReport::new(role, 256));
-        gateway.nodes.reported_work(now, &name, link, work);
+        let mut report = NodeReport::new((node, epoch), role, load);
+        report.tiers = tiers.clone();
+        report.role = RoleReport::new(role, 256);
+        report.work.times = StepTimes::linear(7_000, 100, 22);
+        report.work.backlog_us = report.work.times.prompt_us(0, load.queued_tokens);
+        gateway.nodes.reported(now, &name, link, report);
     }
     assert_eq!(gateway.cluster.read().holders().prefix_lengths(&system).len(), nodes, "every node holds the system prompt");
     gateway

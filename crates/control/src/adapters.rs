@@ -70,8 +70,8 @@ impl Gateway {
     /// Removes the nodes that should not get a request with an adapter or for an embedding. The node that has its KV stays.
     pub(crate) fn filter_adapter_and_role(&self, subject: &Subject, list: &mut Shortlist) {
         let Subject { cluster, request, names, ask, .. } = subject;
-        let spec = request.spec();
-        let holder = request.holder();
+        let spec = &*request.spec;
+        let holder = request.holder;
         let is_open = |view: &NodeView| view.usable && !ask.exclude.contains(&view.node);
         let Some(adapter) = &spec.options.adapter else { return one_role(list, spec, is_open) };
         let details = |view: &NodeView| self.nodes.details(&cluster.node(view.node)?.name, view.epoch);
@@ -109,8 +109,8 @@ fn one_role(list: &mut Shortlist, spec: &RequestSpec, is_open: impl Fn(&NodeView
 
 /// Drops each node without the adapter, if the idlest of its role that has it and can take the request is about as good.
 fn prefer(list: &mut Shortlist, has_it: impl Fn(&NodeView) -> bool, can_take: impl Fn(&NodeView) -> bool) {
-    let tokens = |view: &NodeView| view.load.queued_tokens.saturating_add(view.inflight_tokens);
-    let sequences = |view: &NodeView| u64::from(view.load.running) + u64::from(view.inflight_sequences);
+    let tokens = |view: &NodeView| view.load.queued_tokens;
+    let sequences = |view: &NodeView| u64::from(view.load.running);
     for role in [Role::Prefill, Role::Decode] {
         let warm = views(list).filter(|view| view.role == role && has_it(view) && can_take(view));
         let Some(warm) = warm.min_by_key(|view| (tokens(view), sequences(view))).copied() else { continue };

@@ -60,7 +60,7 @@ impl Gateway {
         let has_rivals = self.models.iter().nth(1).is_some();
         let taken = match (is_flex, has_rivals) {
             (true, _) => running,
-            (false, true) => self.routing.queues.requests_without_flex(self.served.name()),
+            (false, true) => self.requests_without_flex(),
             (false, false) => 0,
         };
         taken < free
@@ -77,7 +77,7 @@ impl Gateway {
     /// Tells a request the SLO by which it is judged.
     pub(crate) fn note_slo(&self, request: &mut RequestState) {
         let slo = crate::place::objective(&self.cluster.read(), request.spec());
-        request.set_slo(slo.filter(|_| !request.spec().is_flex));
+        request.slo = slo.filter(|_| !request.spec().is_flex);
     }
 
     /// Tells a request without a place whether its nodes are only late or busy. It then waits for them without a timeout. O(nodes).
@@ -121,10 +121,7 @@ impl Gateway {
                 tokens: spec.tokens.len() + 1, // the least that an answer has
                 max: largest_blocks as usize * self.block_tokens(),
             },
-            NoPlace::Overloaded { ttft_us, tpot_us, retry_after_us } => {
-                let seconds = u32::try_from(retry_after_us.div_ceil(1_000_000)).unwrap_or(u32::MAX);
-                SubmitError::TooLate { ttft_us, tpot_us, retry_after_s: seconds.max(RETRY_AFTER_S) }
-            }
+            NoPlace::Overloaded { ttft_us, tpot_us, retry_after_us } => too_late(ttft_us, tpot_us, retry_after_us),
         }
     }
 
@@ -134,6 +131,12 @@ impl Gateway {
         let mut members = self.pool(&cluster).filter(|node| node.state.usable());
         members.any(|node| self.nodes.seen(now, &node.name, node.epoch).is_some_and(|seen| seen.silent < NODES_WAIT_MAX))
     }
+}
+
+/// The refusal for an SLO.
+pub(crate) fn too_late(ttft_us: u64, tpot_us: u64, retry_after_us: u64) -> SubmitError {
+    let seconds = u32::try_from(retry_after_us.div_ceil(1_000_000)).unwrap_or(u32::MAX);
+    SubmitError::TooLate { ttft_us, tpot_us, retry_after_s: seconds.max(RETRY_AFTER_S) }
 }
 
 fn check(spec: &RequestSpec, tokens_max: usize) -> Result<(), SubmitError> {

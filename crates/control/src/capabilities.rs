@@ -12,7 +12,7 @@ use millrace_types::message::{Adapter, NodeDetails};
 use crate::gateway::Gateway;
 use crate::place::Filter;
 use crate::request::RequestState;
-use crate::types::{FailureKind, SubmitError};
+use crate::types::{FailureKind, RequestSpec, SubmitError};
 
 /// Why a node cannot serve a request. The later variants come closer to serving it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -73,8 +73,8 @@ impl Needs<'_> {
 
 impl Gateway {
     /// O(1) for a request without images or an adapter that any node's context serves as well as any other's, else O(nodes).
-    pub(crate) fn fit(&self, cluster: &Cluster, request: &RequestState) -> Fit {
-        let (spec, tokens) = (request.spec(), request.spec().tokens.len() + request.delivered() as usize);
+    pub(crate) fn fit(&self, cluster: &Cluster, spec: &RequestSpec, delivered: u32) -> Fit {
+        let tokens = spec.tokens.len() + delivered as usize;
         let (images, adapter) = (!spec.options.images.is_empty(), spec.options.adapter.as_ref());
         let (shortest, longest) = self.nodes.context_range();
         let longest_needed = if shortest == longest { tokens } else { spec.tokens.len() + spec.sampling.max_new as usize };
@@ -100,7 +100,7 @@ impl Gateway {
 
     /// Refuses a request that no node can serve.
     pub(crate) fn check_capabilities(&self, request: &RequestState) -> Result<(), SubmitError> {
-        let Some(lack) = self.fit(&self.cluster.read(), request).lack else { return Ok(()) };
+        let Some(lack) = self.fit(&self.cluster.read(), request.spec(), request.delivered()).lack else { return Ok(()) };
         let (spec, model) = (request.spec(), self.served.name());
         let adapter = spec.options.adapter.as_ref().map_or("", |adapter| &adapter.name);
         Err(match lack {

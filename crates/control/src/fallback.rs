@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use crate::route::policy::Fallback;
-use millrace_cluster::cluster::Node;
+use millrace_cluster::cluster::{Cluster, Node};
 use millrace_types::message::Role;
 
 use crate::gateway::Gateway;
@@ -48,7 +48,7 @@ impl Gateway {
     /// Whether a new request should wait instead of falling back. A node joins through one coordinator and dials the others
     /// separately, so the log can list it as up before this gateway has heard it. A node may also be indexing its storage,
     /// or late with a heartbeat. A node whose link has ended is not waited for.
-    pub(crate) fn expects_node(&self, now: Instant, reason: Fallback) -> bool {
+    pub(crate) fn expects_node(&self, now: Instant, cluster: &Cluster, reason: Fallback) -> bool {
         let role = match reason {
             Fallback::NoPrefillNode => Role::Prefill,
             Fallback::NoDecodeNode => Role::Decode,
@@ -57,7 +57,7 @@ impl Gateway {
         let late = |node: &Node| {
             !self.nodes.is_usable(now, node) && self.nodes.seen(now, &node.name, node.epoch).is_none_or(|seen| !seen.lost())
         };
-        let expected = self.pool(&self.cluster.read()).any(|node| node.role == role && node.state.usable() && late(node));
+        let expected = self.pool(cluster).any(|node| node.role == role && node.state.usable() && late(node));
         expected && now < *self.served.fallbacks.lock().waiting_since.get_or_insert(now) + NODE_WAIT_MAX
     }
 

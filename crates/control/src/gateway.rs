@@ -1,4 +1,4 @@
-//! The state that one replica's requests share. Its rules are in `admission`, `queue`, `place` and `migrate`.
+//! The state that one replica's requests share. Its rules are in `admission`, `dispatcher`, `place` and `migrate`.
 //!
 //! [`crate::drive::Request`] calls them in order for one request.
 
@@ -33,7 +33,7 @@ pub struct Gateway {
     pub nodes: Arc<Nodes>,
     /// Running requests.
     pub registry: Arc<Registry>,
-    /// Corrections, hot prefixes and past decisions.
+    /// Hot prefixes and past decisions.
     pub routing: Arc<Routing>,
 }
 
@@ -45,7 +45,7 @@ impl Gateway {
         Self { me, fingerprint, served, models, model, cluster, nodes, registry: Arc::default(), routing: Arc::new(routing) }
     }
 
-    /// Compares a node's event with the prediction for its attempt, and corrects later predictions. Returns whether it is the first
+    /// Compares a node's event with the prediction for its attempt, and charges its tokens. Returns whether it is the first
     /// report of a KV transfer of this gateway, whose request may have ended or moved.
     pub fn hear(&self, now: Instant, from: NodeId, event: &NodeEvent) -> bool {
         self.routing.pauses.hear(from, event);
@@ -54,10 +54,10 @@ impl Gateway {
         {
             self.note_fetch(*attempt);
         }
-        let Some(learned) = self.registry.hear(now, from, event) else { return false };
-        self.routing.learn(now, learned);
+        let Some((learned, model)) = self.registry.hear(now, from, event) else { return false };
+        self.routing.learn(learned);
         if let NodeEvent::Token(scored) = event {
-            self.routing.queues.token(now, &scored.token);
+            self.hear_token(now, model, &scored.token);
         }
         match event {
             NodeEvent::Failed(failed) if matches!(failed.kind, FailKind::PeerLost | FailKind::FetchFailed) => {
@@ -71,8 +71,9 @@ impl Gateway {
 
     /// Removes a request that has ended or was refused.
     pub fn close(&self, now: Instant, id: RequestId) {
-        self.routing.learn(now, self.registry.close(id));
-        self.routing.queues.close(now, id);
+        // The dispatcher comes first, since it could else place a request that the registry no longer has.
+        self.close_in_dispatcher(now, id);
+        self.routing.learn(self.registry.close(id));
         self.routing.quarantine.close(id);
     }
 }

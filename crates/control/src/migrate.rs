@@ -11,6 +11,7 @@ use millrace_types::message::{Peer, Source};
 use millrace_types::planted::{Bug, planted};
 use tracing::{debug, info};
 
+use crate::admission::too_late;
 use crate::failure::FailureReason;
 use crate::gateway::Gateway;
 use crate::nodes::Seen;
@@ -19,7 +20,7 @@ use crate::place::holder::measured_speed;
 use crate::request::moving::Stage;
 use crate::request::{RequestState, Running};
 use crate::standby::Availability;
-use crate::types::{FailureKind, RETRY_ADVICE};
+use crate::types::FailureKind;
 
 /// Tells an admitted request how a later placement went.
 pub fn retried(now: Instant, request: &mut RequestState, placed: Result<(), NotPlaced>) {
@@ -31,23 +32,21 @@ pub fn retried(now: Instant, request: &mut RequestState, placed: Result<(), NotP
             }
         }
         Err(NotPlaced::OverLimit(reason)) => request.refuse(FailureReason::OverLimit, &reason),
-        Err(_) if request.is_queued() || request.awaits_holder() => {}
+        Err(_) if request.is_queued() || request.awaits_holder() || request.ended() => {}
         Err(NotPlaced::NoTenant(name)) => request.cancel(FailureKind::TenantGone, &tenant_gone(&name)),
-        Err(NotPlaced::NoPlace(error @ NoPlace::Overloaded { retry_after_us, .. })) if request.was_just_released() => {
-            let seconds = retry_after_us.div_ceil(1_000_000).max(1);
-            request.refuse(FailureReason::SloMissed, &format!("{error}{RETRY_ADVICE}{seconds} s"));
+        Err(NotPlaced::NoPlace(NoPlace::Overloaded { ttft_us, tpot_us, retry_after_us })) => {
+            request.refuse(FailureReason::SloMissed, &too_late(ttft_us, tpot_us, retry_after_us).to_string());
         }
-        Err(NotPlaced::NoPlace(error @ NoPlace::TooBig { .. })) if request.was_just_released() => {
+        Err(NotPlaced::NoPlace(error @ NoPlace::TooBig { .. })) if request.is_new() => {
             request.cancel(FailureKind::TooLarge, &error.to_string());
         }
-        Err(NotPlaced::NoPlace(NoPlace::Overloaded { .. })) => request.unplaced(now, true, "the cluster is full".into()),
         // A ticket that never left is no failed attempt: a replica that stood still finds all its links ended at once.
         Err(error @ (NotPlaced::NoPlace(_) | NotPlaced::Unsent)) => request.unplaced(now, false, error.to_string()),
     }
 }
 
 impl Gateway {
-    /// Tells the request which of its nodes is lost, or that its tenant is, or that its turn in the queue has come.
+    /// Tells the request which of its nodes is lost, or that its tenant is.
     pub(crate) fn look_after(&self, now: Instant, request: &mut RequestState) {
         self.note_passed(now, request);
         if let Some(attempt) = request.awaited_report().filter(|attempt| self.is_lost(now, attempt, &attempt.prefill)) {
@@ -62,7 +61,6 @@ impl Gateway {
         if request.delivered() == 0 && request.spec().is_revoked(&self.cluster.read()) {
             return request.cancel(FailureKind::KeyRevoked, &crate::types::SubmitError::KeyRevoked.to_string());
         }
-        self.look_at_queue(now, request);
         if let Some(speed) = request.awaited().and_then(|peer| self.measured(now, peer)) {
             request.measured(&speed);
         }
@@ -162,10 +160,10 @@ impl Gateway {
         self.is_draining(peer) && self.pool(&self.cluster.read()).any(|node| self.may_decode(node) && takes(node))
     }
 
-    /// Whether a node has a row and blocks for a sequence of so many tokens, beside those that this gateway sent since its last heartbeat.
+    /// Whether a node has a row and blocks for a sequence of so many tokens, beside those that it has yet to report.
     pub(crate) fn has_room(&self, now: Instant, node: &Node, tokens: usize) -> bool {
-        let Some(Seen { load, load_age, .. }) = self.nodes.seen(now, &node.name, node.epoch) else { return false };
-        let sent = self.registry.sent(node.node, now - load_age);
+        let Some(Seen { load, .. }) = self.nodes.seen(now, &node.name, node.epoch) else { return false };
+        let sent = self.registry.sent(node.node);
         let has_blocks = load.free_blocks as usize + load.evictable_blocks as usize >= self.blocks(tokens) + sent.blocks;
         let sequences = (load.running + load.waiting).max(self.nodes.work(node).map_or(0, |work| work.sequences));
         let rows = self.nodes.role_report(&node.name, node.epoch).map(|report| report.sequences_max);

@@ -45,9 +45,7 @@ pub struct Served {
     pub asked: AskedPrefixes,
     /// Placements so far, for round-robin routing.
     pub(crate) turns: AtomicU64,
-    /// Held from the choice of a request's nodes until the registry has it, so that each placement sees all earlier ones.
-    /// Taken before any other lock.
-    pub(crate) placing: Mutex<()>,
+    pub(crate) dispatcher: Mutex<crate::dispatcher::Dispatcher>,
     pub(crate) fallbacks: Mutex<Fallbacks>,
     pub(crate) answers: answers::Answers,
     pub(crate) splitter: Mutex<crate::route::split::Splitter>,
@@ -76,7 +74,7 @@ impl Served {
             weights,
             asked: AskedPrefixes::default(),
             turns: AtomicU64::new(0),
-            placing: Mutex::default(),
+            dispatcher: Mutex::default(),
             fallbacks: Mutex::default(),
             answers: answers::Answers::default(),
             splitter: Mutex::default(),

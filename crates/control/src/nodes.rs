@@ -5,7 +5,7 @@
 //! be cut in one direction only); it is *lost* for the attempts that run there when
 //! the link is gone or silent for [`SILENT_MAX`]. Several processes may claim one name; they are told apart by `instance`.
 
-mod work;
+mod reports;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use millrace_cluster::cluster::Node;
 use millrace_types::ids::{AttemptId, Epoch, NodeId};
-use millrace_types::message::{Frame, Load, NodeDetails, Role, RoleReport, TierLoad, Work, WorkParts};
+use millrace_types::message::{Frame, Load, NodeDetails, NodeReport, TierLoad};
 use parking_lot::RwLock;
 
 /// A node that was not heard from for longer gets no new work.
@@ -76,15 +76,8 @@ impl Seen {
 pub(crate) struct Look<'a> {
     pub seen: Seen,
     pub is_usable: bool,
-    pub tiers: Option<&'a TierLoad>,
-    pub role: Option<RoleReport>,
-    /// With its age.
-    pub work: Option<(&'a Work, Duration)>,
-    pub work_parts: WorkParts,
-    pub cache: Option<millrace_types::message::CacheLoad>,
-    pub traffic: Option<millrace_types::message::NodeTraffic>,
-    pub group: Option<u64>,
-    pub kv_offload: Option<millrace_types::device::KvOffload>,
+    pub report: Option<&'a NodeReport>,
+    pub details: &'a NodeDetails,
 }
 
 /// Another live process under a name that somebody wants.
@@ -112,18 +105,13 @@ struct Process {
     config: Option<[u8; 32]>,
     link: Option<Link>,
     linked: Instant,
-    /// `None` until its first heartbeat.
-    load: Option<Load>,
-    tiers: Option<TierLoad>,
-    /// The first such report since `linked`.
+    /// `None` until its first report. Without the lists of what has happened since the one before.
+    report: Option<Box<NodeReport>>,
+    /// A sequence has left the node since, because of that report.
+    is_relieved: bool,
+    /// Its tiers in the first report since `linked`.
     first_tiers: Option<TierLoad>,
     details: NodeDetails,
-    role: Option<RoleReport>,
-    work: Option<work::Reported>,
-    work_parts: WorkParts,
-    /// Without its sessions and storage faults.
-    cache: Option<millrace_types::message::CacheUse>,
-    storage_faults: Vec<millrace_types::message::StorageFault>,
     /// When it has lately joined again after its lease had ended.
     rejoins: Vec<Instant>,
     loaded: Instant,
@@ -173,13 +161,13 @@ impl Process {
     fn seen(&self, now: Instant) -> Seen {
         let since = |then| now.saturating_duration_since(then);
         let (load_age, silent, deaf) = (since(self.loaded), since(self.heard), since(self.answered));
-        let load = self.load.unwrap_or_default();
+        let load = self.report.as_ref().map(|report| report.load).unwrap_or_default();
         Seen { load, load_age, silent, deaf, link_age: since(self.linked), linked: self.link.is_some() }
     }
 
-    /// Until the first heartbeat, which follows the report of its tiers, nothing is known of its pool.
+    /// Until the first report, nothing is known of its pool.
     fn takes_work(&self, seen: &Seen) -> bool {
-        seen.usable() && self.load.is_some() && !self.link.as_ref().is_some_and(|link| link.indexing)
+        seen.usable() && self.report.is_some() && !self.link.as_ref().is_some_and(|link| link.indexing)
     }
 
     fn outbox(&self) -> Option<Outbox> {
@@ -223,7 +211,7 @@ impl Nodes {
                     let oldest = (0..processes.len()).min_by_key(|&i| processes[i].heard);
                     oldest.map(|i| processes.swap_remove(i));
                 }
-                let (node, epoch, load) = (NodeId(0), Epoch(0), None);
+                let (node, epoch) = (NodeId(0), Epoch(0));
                 let (linked, loaded, heard, answered) = (now, now, now, now);
                 processes.push(Process {
                     instance,
@@ -231,17 +219,12 @@ impl Nodes {
                     epoch,
                     config: None,
                     link,
-                    tiers: None,
+                    report: None,
+                    is_relieved: false,
                     first_tiers: None,
                     details: NodeDetails::default(),
-                    role: None,
-                    work: None,
-                    work_parts: WorkParts::default(),
-                    cache: None,
-                    storage_faults: Vec::new(),
                     rejoins: Vec::new(),
                     linked,
-                    load,
                     loaded,
                     heard,
                     answered,
@@ -296,20 +279,7 @@ impl Nodes {
             let look = table.process(&node.name, node.epoch).map(|process| {
                 let seen = process.seen(now);
                 let is_usable = node.state.usable() && process.takes_work(&seen);
-                let work = process.work.as_ref().map(|reported| reported.with_age(now));
-                let group = process.details.data_parallel.map(|own| own.group);
-                Look {
-                    seen,
-                    is_usable,
-                    tiers: process.tiers.as_ref(),
-                    role: process.role,
-                    work,
-                    work_parts: process.work_parts,
-                    cache: process.cache.as_ref().map(|cache| cache.load),
-                    traffic: process.cache.as_ref().and_then(|cache| cache.traffic),
-                    group,
-                    kv_offload: process.details.kv_offload,
-                }
+                Look { seen, is_usable, report: process.report.as_deref(), details: &process.details }
             });
             each(node, look.as_ref());
         }
@@ -335,19 +305,15 @@ impl Nodes {
         self.with_link(name, link, |process| process.answered = now);
     }
 
-    /// A heartbeat came over a link.
-    pub fn heartbeat(&self, now: Instant, name: &str, link: LinkId, who: (NodeId, Epoch), load: Load) {
+    /// A report came over a link.
+    pub fn reported(&self, now: Instant, name: &str, link: LinkId, report: Box<NodeReport>) {
         self.with_link(name, link, |process| {
-            process.set_member(who);
-            (process.load, process.loaded, process.heard) = (Some(load), now, now);
-        });
-    }
-
-    /// The process on this link reported its tiers.
-    pub fn reported_tiers(&self, name: &str, link: LinkId, tiers: TierLoad) {
-        self.with_link(name, link, |process| {
-            process.first_tiers.get_or_insert_with(|| tiers.clone());
-            process.tiers = Some(tiers);
+            process.set_member((report.node, report.epoch));
+            process.first_tiers.get_or_insert_with(|| report.tiers.clone());
+            process.report = Some(report);
+            process.is_relieved = false;
+            process.loaded = now;
+            process.heard = now;
         });
     }
 
@@ -355,37 +321,15 @@ impl Nodes {
     #[must_use]
     pub fn drive_writes_per_day(&self, now: Instant, name: &str, epoch: Epoch) -> [Option<f64>; 2] {
         let table = self.table.read();
-        let Some(Process { tiers: Some(last), first_tiers: Some(first), linked, .. }) = table.process(name, epoch) else {
+        let Some(Process { report: Some(report), first_tiers: Some(first), linked, .. }) = table.process(name, epoch) else {
             return [None; 2];
         };
+        let last = &report.tiers;
         let days = now.saturating_duration_since(*linked).as_secs_f64().max(1.0) / 86_400.0;
         [(&first.disk, &last.disk), (&first.shared, &last.shared)].map(|(first, last)| {
             let (first, last) = first.as_ref().zip(last.as_ref())?;
             Some(last.written_bytes.saturating_sub(first.written_bytes) as f64 / last.bytes_max.max(1) as f64 / days)
         })
-    }
-
-    /// What incarnation `epoch` of `name` last reported of its tiers.
-    #[must_use]
-    pub fn tiers(&self, name: &str, epoch: Epoch) -> Option<TierLoad> {
-        self.table.read().process(name, epoch)?.tiers.clone()
-    }
-
-    pub(crate) fn cache_load(&self, name: &str, epoch: Epoch) -> Option<millrace_types::message::CacheLoad> {
-        Some(self.table.read().process(name, epoch)?.cache.as_ref()?.load)
-    }
-
-    /// The process on this link reported its role. A role that serves no requests is ignored.
-    pub fn reported_role(&self, name: &str, link: LinkId, report: RoleReport) {
-        if matches!(report.role, Role::Prefill | Role::Decode) {
-            self.with_link(name, link, |process| process.role = Some(report));
-        }
-    }
-
-    /// What incarnation `epoch` of `name` last reported of its role; `None` before its first report.
-    #[must_use]
-    pub fn role_report(&self, name: &str, epoch: Epoch) -> Option<RoleReport> {
-        self.table.read().process(name, epoch)?.role
     }
 
     /// The process on this link described itself.
@@ -537,6 +481,10 @@ mod tests {
 
     const MEMBER: (NodeId, Epoch) = (NodeId(1), Epoch(7));
 
+    fn report() -> Box<NodeReport> {
+        NodeReport::new(MEMBER, millrace_types::message::Role::Decode, Load::default())
+    }
+
     fn quiet() -> Outbox {
         Arc::new(|_| true)
     }
@@ -546,7 +494,7 @@ mod tests {
         let (nodes, t) = (Nodes::default(), Instant::now());
         let link = nodes.connect(t, "p", 1, quiet());
         assert_eq!(nodes.seen(t, "p", MEMBER.1), None, "it has not joined");
-        nodes.heartbeat(t, "p", link, MEMBER, Load::default());
+        nodes.reported(t, "p", link, report());
         let seen = |after| nodes.seen(t + after, "p", MEMBER.1).unwrap();
         assert!(seen(FRESH).usable());
         nodes.heard(t + FRESH * 2, "p", link);
@@ -564,7 +512,7 @@ mod tests {
     fn a_link_that_is_younger_than_an_attempt_knows_nothing_of_it() {
         let (nodes, t) = (Nodes::default(), Instant::now());
         let link = nodes.connect(t, "p", 1, quiet());
-        nodes.heartbeat(t, "p", link, MEMBER, Load::default());
+        nodes.reported(t, "p", link, report());
         let lost = |now: Instant, placed: Instant| nodes.seen(now, "p", MEMBER.1).unwrap().lost_since(now - placed);
         assert!(!lost(t + FRESH, t) && !lost(t + FRESH, t + FRESH));
         nodes.connect(t + FRESH, "p", 1, quiet());
@@ -589,7 +537,7 @@ mod tests {
     fn a_new_link_replaces_the_old_of_the_same_process_only() {
         let (nodes, t) = (Nodes::default(), Instant::now());
         let old = nodes.connect(t, "p", 1, quiet());
-        nodes.heartbeat(t, "p", old, MEMBER, Load::default());
+        nodes.reported(t, "p", old, report());
         let new = nodes.connect(t, "p", 1, quiet());
         nodes.detach("p", old);
         assert!(nodes.seen(t, "p", MEMBER.1).unwrap().linked, "the old link's end is no news");
@@ -603,10 +551,10 @@ mod tests {
     fn a_link_that_takes_no_more_is_none_whatever_it_still_brings() {
         let (nodes, t) = (Nodes::default(), Instant::now());
         let link = nodes.connect(t, "p", 1, Arc::new(|_| false));
-        nodes.heartbeat(t, "p", link, MEMBER, Load::default());
+        nodes.reported(t, "p", link, report());
         assert!(nodes.seen(t, "p", MEMBER.1).unwrap().usable());
         assert!(!nodes.send_frame("p", MEMBER.1, Frame::Ping));
-        nodes.heartbeat(t, "p", link, MEMBER, Load::default());
+        nodes.reported(t, "p", link, report());
         assert!(!nodes.seen(t, "p", MEMBER.1).unwrap().usable(), "a heartbeat that came before the end");
     }
 

@@ -1,19 +1,14 @@
 //! What becomes of one attempt, seen from the gateway: compares what nodes and tokens say with what was predicted.
-//! It judges only; what follows from it is [`crate::route::correct`]'s, and what is kept `decisions`'.
+//! `decisions` keeps the results for operators.
 
 use std::time::Instant;
 
-use crate::route::correct::{Correction, Observation, Predicted};
-use crate::route::{Decision, Speed};
+use crate::route::Decision;
 use millrace_admin::routes::{Observed, Outcome};
 use millrace_types::ids::{AttemptId, Epoch, NodeId};
-use millrace_types::message::pairs;
-use millrace_types::message::{AttemptFailed, HandoverStats, TokenOut};
+use millrace_types::message::{AttemptFailed, HandoverStats, TenantWork, TokenOut};
 
 use super::decisions::DecisionNo;
-
-/// Tokens after which the time between them says something.
-const STEP_TOKENS: u32 = 16;
 
 /// Blocks that were believed to be cached where requests went and that were, since the start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -34,7 +29,6 @@ pub type Who = (NodeId, Epoch);
 /// What one message taught.
 #[derive(Debug, Default)]
 pub struct Learned {
-    pub seen: Option<Observation>,
     pub believed: Option<BeliefCounts>,
     pub observed: Option<(DecisionNo, Observed)>,
 }
@@ -50,7 +44,6 @@ pub struct Plan {
     pub decode: Who,
     pub tokens: u32,
     pub block_tokens: u32,
-    pub layers: u16,
 }
 
 /// One running attempt.
@@ -58,18 +51,17 @@ pub struct Plan {
 pub struct Watch {
     pub plan: Plan,
     pub placed: Instant,
-    /// Its node may have to load a LoRA adapter first.
-    pub(crate) has_adapter: bool,
+    /// Its model's place among the served ones.
+    pub(crate) model: usize,
     /// The node that its prefill node may fetch from.
     pub(crate) holder: Option<NodeId>,
     /// The last block of its prompt, if other samples can share that.
     pub(crate) prompt: Option<millrace_types::ids::BlockHash>,
     /// Another sample has its prompt's blocks on the same nodes.
     pub(crate) shares_prompt: bool,
-    pub(crate) is_flex: bool,
+    /// The part of its nodes' work that it belongs to.
+    pub(crate) part: TenantWork,
     observed: Observed,
-    /// The prompt's tokens and pairs that were believed uncached. Every placement reads them.
-    uncached: (u64, u64),
     /// Index and time of the token that the time between tokens counts from, and of the newest.
     steady: Option<(u32, Instant)>,
     newest: Option<(u32, Instant)>,
@@ -77,32 +69,23 @@ pub struct Watch {
 
 impl Watch {
     pub fn new(placed: Instant, plan: Plan) -> Self {
-        let (tokens, cached) =
-            (u64::from(plan.tokens), u64::from(plan.decision.prefill_cached_blocks) * u64::from(plan.block_tokens));
-        let uncached = (tokens.saturating_sub(cached), pairs(cached, tokens));
         Self {
             plan,
             placed,
-            has_adapter: false,
+            model: 0,
             holder: None,
             prompt: None,
             shares_prompt: false,
-            is_flex: false,
+            part: TenantWork::default(),
             observed: Observed::default(),
-            uncached,
             steady: None,
             newest: None,
         }
     }
 
-    /// Prompt tokens that are still to be computed, as far as is known, and their [`pairs`].
-    pub(crate) fn to_compute(&self) -> (u64, u64) {
-        if self.observed.cached_tokens.is_some() { (0, 0) } else { self.uncached }
-    }
-
-    /// Whether the sequence is known to have a row on its decode node, or to wait for one. The wait for an adapter takes none.
-    pub(crate) fn needs_row(&self) -> bool {
-        self.observed.outcome.is_none() && (!self.has_adapter || self.steady.is_some())
+    /// The blocks that it takes on a node. Those of a prompt that another sample has there do not count.
+    pub(crate) fn own_blocks(&self) -> u32 {
+        if self.shares_prompt { 1 } else { self.blocks() as u32 }
     }
 
     /// Blocks of the sequence, with the next token.
@@ -128,8 +111,6 @@ impl Watch {
         } else if self.steady.is_none() {
             // The time before the second token is the hand-over's.
             self.steady = Some((token.index, now));
-        } else {
-            learned.seen = learned.seen.or_else(|| self.step(token.index, now));
         }
         self.newest = Some((token.index, now));
         if token.finish.is_some() {
@@ -141,40 +122,13 @@ impl Watch {
     /// The first token of the attempt brings what its prompt took.
     fn prompt(&mut self, token: &TokenOut) -> Learned {
         let Some(stats) = &token.prefill else { return Learned::default() };
-        let Plan { decision, prefill, tokens, block_tokens, .. } = &self.plan;
+        let Plan { decision, tokens, block_tokens, .. } = &self.plan;
         let cached = stats.cached_tokens.min(*tokens);
         self.observed.cached_tokens = Some(cached);
         (self.observed.queue_us, self.observed.compute_us) = (Some(stats.queue_us), Some(stats.compute_us));
-        // A step has its price however few tokens are in it: what a short prompt took says nothing of long ones, nor of the queue.
-        let measured = Speed { correction: Correction::default(), ..decision.prefill_speed };
-        let tells = measured.prompt_us(cached.into(), (*tokens).into()) >= measured.step_us();
-        let seen = tells.then_some(Observation {
-            node: prefill.0,
-            epoch: prefill.1,
-            what: Predicted::Prefill,
-            // For what was computed in truth: that less was cached than believed says nothing about the speed.
-            predicted_us: decision.prefill_speed.prompt_us(cached.into(), (*tokens).into()),
-            applied: decision.prefill_speed.correction.prefill,
-            observed_us: stats.compute_us,
-        });
         let (prefill_belief, prefill_found) = (decision.prefill_cached_blocks.into(), (cached / block_tokens.max(&1)).into());
         let believed = Some(BeliefCounts { prefill_belief, prefill_found, ..BeliefCounts::default() });
-        Learned { seen, believed, observed: Some((self.plan.no, self.observed)) }
-    }
-
-    /// The first steady tokens tell how right the prediction was. Later ones tell how the load has changed since, which the node's own figures
-    /// have in them already.
-    fn step(&self, index: u32, now: Instant) -> Option<Observation> {
-        let (newest, _) = self.newest?;
-        let (from, since) = self.steady.filter(|(from, _)| newest - from < STEP_TOKENS && index - from >= STEP_TOKENS)?;
-        Some(Observation {
-            node: self.plan.decode.0,
-            epoch: self.plan.decode.1,
-            what: Predicted::Step,
-            predicted_us: self.plan.decision.cost.tpot_us,
-            applied: self.plan.decision.decode_speed.correction.step,
-            observed_us: us(since, now) / u64::from(index - from),
-        })
+        Learned { believed, observed: Some((self.plan.no, self.observed)) }
     }
 
     /// Whether the attempt has a KV transfer that has not been reported.
@@ -188,20 +142,10 @@ impl Watch {
             return Learned::default();
         }
         (self.observed.had_blocks, self.observed.exposed_us) = (Some(stats.blocks_had), Some(stats.exposed_us));
-        let Plan { no, decision, prefill, layers, .. } = &self.plan;
-        let speed = &decision.prefill_speed;
-        let computing_us = self.observed.compute_us.unwrap_or(decision.cost.prefill_us);
-        let seen = Observation {
-            node: prefill.0,
-            epoch: prefill.1,
-            what: Predicted::Handover,
-            predicted_us: speed.tail_us(speed.transfer_us(stats.bytes), computing_us, *layers),
-            applied: speed.correction.handover,
-            observed_us: stats.exposed_us,
-        };
+        let Plan { no, decision, .. } = &self.plan;
         let (decode_belief, decode_found) = (decision.decode_cached_blocks.into(), stats.blocks_had.into());
         let believed = Some(BeliefCounts { decode_belief, decode_found, ..BeliefCounts::default() });
-        Learned { seen: Some(seen), believed, observed: Some((*no, self.observed)) }
+        Learned { believed, observed: Some((*no, self.observed)) }
     }
 
     /// A node gave up.
@@ -230,7 +174,7 @@ fn us(from: Instant, to: Instant) -> u64 {
 mod tests {
     use std::time::Duration;
 
-    use crate::route::Breakdown;
+    use crate::route::{Breakdown, Speed};
     use millrace_types::ids::RequestId;
     use millrace_types::message::{FailKind, Finish, PrefillStats};
 
@@ -253,7 +197,7 @@ mod tests {
             exclusion_ignored: false,
         };
         let (prefill, decode, decision) = ((NodeId(1), Epoch(1)), (NodeId(2), Epoch(2)), Box::new(decision));
-        Watch::new(at, Plan { no: 9, attempt: ATTEMPT, decision, prefill, decode, tokens: 100, block_tokens: 16, layers: 10 })
+        Watch::new(at, Plan { no: 9, attempt: ATTEMPT, decision, prefill, decode, tokens: 100, block_tokens: 16 })
     }
 
     fn token(index: u32) -> TokenOut {
@@ -268,8 +212,6 @@ mod tests {
         let stranger = TokenOut { attempt: AttemptId::default(), ..token(0) };
         assert!(watch.token(at, &stranger).observed.is_none());
         let learned = watch.token(at + Duration::from_millis(200), &TokenOut { prefill: Some(stats), ..token(4) });
-        let seen = learned.seen.unwrap();
-        assert_eq!((seen.what, seen.predicted_us, seen.observed_us), (Predicted::Prefill, 68_000, 150_000));
         assert_eq!(learned.believed, Some(BeliefCounts { prefill_belief: 3, prefill_found: 2, ..BeliefCounts::default() }));
         let (no, observed) = learned.observed.unwrap();
         assert_eq!((no, observed.ttft_us, observed.cached_tokens, observed.outcome), (9, Some(200_000), Some(32), None));
@@ -279,7 +221,7 @@ mod tests {
     fn an_overtaken_first_token_still_tells_what_was_found() {
         let at = Instant::now();
         let mut watch = watch(at);
-        assert!(watch.token(at, &token(5)).seen.is_none());
+        assert!(watch.token(at, &token(5)).believed.is_none());
         let stats = PrefillStats { node: "p".into(), cached_tokens: 48, queue_us: 7, compute_us: 50_000 };
         let learned = watch.token(at + Duration::from_millis(3), &TokenOut { prefill: Some(stats), ..token(4) });
         assert_eq!(learned.believed, Some(BeliefCounts { prefill_belief: 3, prefill_found: 3, ..BeliefCounts::default() }));
@@ -287,25 +229,13 @@ mod tests {
     }
 
     #[test]
-    fn a_prompt_that_is_shorter_than_a_step_says_nothing_about_speed() {
-        let mut watch = watch(Instant::now());
-        watch.plan.decision.prefill_speed.decode_step_us = 20_000;
-        let stats = |cached_tokens| PrefillStats { node: "p".into(), cached_tokens, queue_us: 7, compute_us: 25_000 };
-        let mut tells = |cached_tokens| {
-            watch.observed = Observed::default();
-            watch.prompt(&TokenOut { prefill: Some(stats(cached_tokens)), ..token(4) }).seen.is_some()
-        };
-        assert!(tells(80) && !tells(81), "20 tokens take as long as a step, 19 do not");
-    }
-
-    #[test]
     fn steady_tokens_tell_the_step_and_the_last_ends_it() {
         let at = Instant::now();
         let mut watch = watch(at);
         let time = |index: u32| at + Duration::from_millis(if index == 0 { 100 } else { 900 + u64::from(index) * 30 });
-        let seen: Vec<_> = (0..40).filter_map(|index| watch.token(time(index), &token(index)).seen).collect();
-        let seen: Vec<_> = seen.iter().map(|s| (s.what, s.node, s.predicted_us, s.observed_us)).collect();
-        assert_eq!(seen, [(Predicted::Step, NodeId(2), 21_000, 30_000)], "16 tokens after the second, and never again");
+        for index in 0..40 {
+            watch.token(time(index), &token(index));
+        }
         watch.token(time(41), &token(39)); // a repeat
         let last = watch.token(time(40), &TokenOut { finish: Some(Finish::Stop), ..token(40) });
         let (_, observed) = last.observed.unwrap();
@@ -326,11 +256,8 @@ mod tests {
             exposed_us: 30_000,
         };
         let learned = watch.handover(&stats);
-        let seen = learned.seen.unwrap();
-        let tail_us = 100_000 / 10 + 100_000 * 9 / 10 + 2_000; // nothing was computed meanwhile
-        assert_eq!((seen.node, seen.predicted_us, seen.observed_us), (NodeId(1), tail_us, 30_000));
         assert_eq!(learned.believed, Some(BeliefCounts { decode_belief: 5, decode_found: 4, ..BeliefCounts::default() }));
-        assert!(watch.handover(&stats).seen.is_none());
+        assert!(watch.handover(&stats).believed.is_none());
         let failed = AttemptFailed { attempt: ATTEMPT, kind: FailKind::Engine, detail: String::new() };
         assert_eq!(watch.failed(&failed).observed.unwrap().1.outcome, Some(Outcome::Failed));
     }

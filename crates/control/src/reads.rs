@@ -50,8 +50,8 @@ impl StoredPrompts {
     }
 
     /// A node with shared storage has reported turns, whichever gateway placed them.
-    pub(crate) fn hear(&mut self, reports: &[SessionReport]) {
-        for report in reports.iter().filter(|report| report.idle_us.is_some()) {
+    pub(crate) fn hear<'a>(&mut self, reports: impl Iterator<Item = &'a SessionReport>) {
+        for report in reports.filter(|report| report.idle_us.is_some()) {
             for (mark, _) in &report.turn.marks {
                 self.add(&[*mark]);
             }

@@ -8,16 +8,17 @@ mod attempt;
 mod deaths;
 mod holder;
 pub(crate) mod moving;
-mod queued;
 mod report;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::route::Speed;
 use crate::route::policy::Fallback;
 use millrace_types::ids::{AttemptId, NodeId, RequestId, TokenId};
 use millrace_types::message::{AttemptFailed, FailKind, Finish, Hits, Peer, PrefillStats, ScoredToken, TokenOut};
+use millrace_types::slo::Slo;
 use millrace_types::speculate::SpeculationStats;
 use tracing::info;
 
@@ -42,6 +43,8 @@ pub const ANSWER_WAIT_MAX: Duration = Duration::from_secs(24 * 3600);
 pub(crate) const GAP_WAIT_MAX: Duration = Duration::from_secs(5);
 /// Tokens that may overtake a missing one.
 pub(crate) const EARLY_TOKENS_MAX: usize = 256;
+/// How long a request without a TTFT SLO may wait in the dispatcher. It then gets 429, but its client will have left long before.
+pub const QUEUE_WAIT_MAX: Duration = Duration::from_secs(12 * 3600);
 /// How long a request without a usable node waits for one, unless a node that holds its lease is only late.
 pub const NODES_WAIT_MAX: Duration = Duration::from_secs(10);
 /// How long a request that finds every pool full waits for room, unless a node has work whose end will make some.
@@ -105,7 +108,7 @@ pub(crate) struct Prospects {
 #[derive(Debug)]
 pub struct RequestState {
     id: RequestId,
-    spec: RequestSpec,
+    spec: Arc<RequestSpec>,
     started: Instant,
     answer: Vec<TokenId>,
     early: BTreeMap<u32, ScoredToken>,
@@ -113,7 +116,11 @@ pub struct RequestState {
     /// An attempt that is over and whose KV transfer report may still come.
     unreported: Option<Running>,
     pause: Pause,
-    queued: queued::Queued,
+    /// Its next attempt waits in the dispatcher.
+    is_queued: bool,
+    was_routed: bool,
+    /// Its SLO when it arrived. The flex tier has none.
+    pub slo: Option<Slo>,
     tickets: u16,
     failures: u16,
     interruptions: u16,
@@ -165,13 +172,15 @@ impl RequestState {
             id,
             answer: spec.delivered.clone(),
             checked_tokens: spec.delivered.len() as u32,
-            spec,
+            spec: Arc::new(spec),
             started: now,
             early: BTreeMap::new(),
             running: None,
             unreported: None,
             pause,
-            queued: queued::Queued::default(),
+            is_queued: false,
+            was_routed: false,
+            slo: None,
             tickets: cached_before.is_some().into(),
             failures: 0,
             interruptions: 0,
@@ -213,6 +222,41 @@ impl RequestState {
     /// What the client asked.
     pub fn spec(&self) -> &RequestSpec {
         &self.spec
+    }
+
+    pub(crate) fn shared_spec(&self) -> Arc<RequestSpec> {
+        self.spec.clone()
+    }
+
+    pub(crate) const fn started(&self) -> Instant {
+        self.started
+    }
+
+    /// Whether its next attempt waits in the dispatcher.
+    pub const fn is_queued(&self) -> bool {
+        self.is_queued
+    }
+
+    pub(crate) const fn enter_queue(&mut self) {
+        self.is_queued = true;
+    }
+
+    /// The dispatcher has a verdict for it.
+    pub(crate) const fn leave_queue(&mut self, now: Instant) {
+        self.is_queued = false;
+        self.last_served = now;
+        self.pause.retry = now;
+    }
+
+    /// Whether its prompt has been hashed and submitted to the dispatcher.
+    #[must_use]
+    pub const fn was_routed(&self) -> bool {
+        self.was_routed
+    }
+
+    /// True the first time.
+    pub(crate) const fn begin_routing(&mut self) -> bool {
+        !std::mem::replace(&mut self.was_routed, true)
     }
 
     /// Everything known so far: the prompt and the tokens delivered.
@@ -291,7 +335,7 @@ impl RequestState {
 
     /// When to call [`RequestState::on_time`].
     pub fn deadline(&self) -> Instant {
-        if let Some(deadline) = self.report_deadline().or(self.queued.until) {
+        if let Some(deadline) = self.report_deadline().or(self.is_queued.then(|| self.last_served + QUEUE_WAIT_MAX)) {
             return deadline;
         }
         let Some(running) = &self.running else { return self.until().min(self.pause.retry) };
@@ -322,8 +366,13 @@ impl RequestState {
         if self.ended {
             return;
         }
-        if self.is_queued() {
-            return self.on_time_in_queue(now);
+        if self.is_queued {
+            let waited = now.saturating_duration_since(self.last_served);
+            if waited >= QUEUE_WAIT_MAX {
+                let detail = format!("the cluster is at capacity: the request was queued for {} ms", waited.as_millis());
+                self.fail(FailureKind::NoCapacity, detail);
+            }
+            return;
         }
         if now >= self.until() {
             return self.fail(FailureKind::Deadline, "the request's time is used up".into());
@@ -382,11 +431,6 @@ impl RequestState {
         }
         self.running =
             Some(Running { id, prefill, decode, first, placed: now, progress: now, handed_over: false, reported: false });
-    }
-
-    /// Makes the next pause the shortest, for a wait in which a try costs the nodes nothing.
-    pub(crate) fn shorten_pause(&mut self) {
-        self.pause.length = PAUSE.0;
     }
 
     /// There is no place now.
@@ -691,7 +735,8 @@ impl RequestState {
     }
 
     fn end(&mut self, last: Output) {
-        (self.ended, self.queued.until) = (true, None);
+        self.ended = true;
+        self.is_queued = false;
         self.actions.retain(|action| *action != Action::Place);
         self.actions.push_back(Action::Deliver(last));
     }

@@ -13,7 +13,7 @@ use crate::route::Candidate;
 use crate::route::policy::Policy;
 use crate::route::split::Split;
 use millrace_cluster::cluster::{Cluster, Config, Node, Setting};
-use millrace_types::message::{Assignment, Peer, Role, RoleReport};
+use millrace_types::message::{Assignment, Peer, Role, RoleReport, StepTimes};
 use millrace_types::planted::{Bug, planted};
 use millrace_types::slo::Slo;
 
@@ -111,22 +111,19 @@ impl Gateway {
         caches
     }
 
-    /// The usable nodes. One that has not reported its role yet counts as pinned, and as fully used while it has work.
+    /// The usable nodes.
     fn members<'a>(&'a self, now: Instant, cluster: &'a Cluster) -> impl Iterator<Item = (&'a Node, Member)> {
         self.pool(cluster).filter(move |node| self.nodes.is_usable(now, node)).filter_map(move |node| {
             let load = self.nodes.seen(now, &node.name, node.epoch)?.load;
-            let report = self.nodes.role_report(&node.name, node.epoch).unwrap_or_else(|| {
-                let mut report = RoleReport::new(node.role, u32::MAX);
-                (report.pinned, report.prefill_permille) = (true, if load.queued_tokens > 0 { 1000 } else { 0 });
-                report
-            });
-            Some((node, Member::new(node.role, report, load)))
+            let report = self.nodes.role_report(&node.name, node.epoch)?;
+            let floor_us = self.nodes.work(node)?.times.terms_ps[StepTimes::FLOOR] / 1_000_000;
+            Some((node, Member { preferred: node.role, report, load, floor_us }))
         })
     }
 
     /// Whether a node may be given sequences while a decode node is usable.
     pub(crate) fn may_decode(&self, node: &Node) -> bool {
-        node.role == Role::Decode || self.role_report(node).is_some_and(|report| !report.pinned) && self.nodes.work(node).is_some()
+        node.role == Role::Decode || self.role_report(node).is_some_and(|report| !report.pinned)
     }
 
     /// Whether a node takes the sequences that the decode nodes have no capacity for. The ranks of a prefill group do not.
@@ -195,7 +192,7 @@ impl Gateway {
             let is_fast = work.is_some_and(|work| work.token_us(1, tokens as u64) <= better_us);
             is_fast && self.takes_sequences(node) && self.has_room(now, node, tokens)
         };
-        is_slow && usable().any(is_better) && usable().all(|node| self.nodes.work(node).is_some()) && self.nodes.take_relief(own)
+        is_slow && usable().any(is_better) && self.nodes.take_relief(own)
     }
 }
 

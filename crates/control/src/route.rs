@@ -1,14 +1,12 @@
 //! Where a request goes: a pure function of what the gateway knows.
 //!
 //! [`split`] gives each node its role. `predict` turns a node's step model into times for this request, `plans` pairs the nodes, and
-//! `choose` filters the plans by the SLO and ranks the rest by one sum. [`hot`] counts popular prefixes, and [`correct`] tracks how far
-//! predictions were off.
+//! `choose` filters the plans by the SLO and ranks the rest by one sum. [`hot`] counts popular prefixes.
 //!
 //! Not decided here: what a node holds ([`millrace_cluster::holders`]), whether it is alive ([`millrace_cluster::cluster`]), and what to do when the place
 //! turns out to be bad (the gateway asks again and names the node in [`Ask::exclude`]).
 
 mod choose;
-pub mod correct;
 pub mod deadline;
 mod evict;
 pub mod groups;
@@ -22,11 +20,10 @@ mod speed;
 pub mod split;
 pub mod zones;
 
-use correct::Correction;
 use hot::Hot;
 use millrace_types::ids::{Epoch, NodeId};
 use millrace_types::message::StepCurve;
-use millrace_types::message::{CacheLoad, Load, Role, RoleReport, StepTimes, Work, WorkParts};
+use millrace_types::message::{CacheLoad, Load, Role, RoleReport, StepTimes, TenantWork, Work};
 use millrace_types::planted::{Bug, planted};
 use millrace_types::slo::Slo;
 use policy::Policy;
@@ -38,8 +35,6 @@ pub use speed::{CostModel, Speed};
 pub(crate) const SIDE_MAX: usize = 64;
 /// Plans that [`Decision::alternatives`] names.
 pub const ALTERNATIVES_MAX: usize = 4;
-/// A prompt with an SLO leaves its gateway when a node can start it within this time.
-const HOLD_US: u64 = 300_000;
 /// The factor on predicted link times.
 const LINK_HEADROOM: f64 = 1.2;
 
@@ -54,31 +49,17 @@ pub struct NodeView {
     pub usable: bool,
     /// Its incarnation.
     pub epoch: Epoch,
-    /// Its last heartbeat. Where `total_blocks` is 0 (no heartbeat yet) there is room; where a measured value is 0 the
+    /// Its last load, with what this gateway has sent there since. Where `total_blocks` is 0 (no report yet) there is room; where a measured value is 0 the
     /// [`CostModel`]'s counts.
     pub load: Load,
     /// Leading full blocks of the prompt that it is believed to hold ([`millrace_cluster::holders::Holders::prefix_lengths`]).
     pub prefix_blocks: u32,
-    /// Prompt tokens that this gateway sent there to be computed and that its load cannot show yet.
-    pub inflight_tokens: u64,
-    /// [`pairs`] of those tokens.
-    pub inflight_pairs: u64,
-    /// Sequences that this gateway sent there to be decoded and that its load cannot show yet.
-    pub inflight_sequences: u32,
-    /// What predictions for it were off by lately.
-    pub correction: Correction,
 }
 
 impl NodeView {
-    /// The tokens and attention pairs of the prompts that wait there or are on their way.
-    const fn queued(&self) -> (u64, u64) {
-        (self.load.queued_tokens.saturating_add(self.inflight_tokens), self.load.queued_pairs.saturating_add(self.inflight_pairs))
-    }
-
-    /// The time of those prompts on a node with these step times.
+    /// The time of the prompts that wait there or are on their way, on a node with these step times.
     fn queued_us(&self, times: &StepTimes) -> u64 {
-        let (tokens, pairs) = self.queued();
-        StepCurve::from(times).prompt_us(tokens as f64, pairs as f64) as u64
+        StepCurve::from(times).prompt_us(self.load.queued_tokens as f64, self.load.queued_pairs as f64) as u64
     }
 
     /// Whether its role is one that requests go to.
@@ -124,14 +105,10 @@ pub struct Candidate {
     pub receives_prompt: bool,
     /// Its recent requests.
     pub traffic: Option<millrace_types::message::NodeTraffic>,
-    /// How full it is, under every policy.
-    pub occupancy: Option<room::Occupancy>,
-    /// The parts of its work that are flex or preempted; all zero until it reports them.
-    pub work_parts: WorkParts,
-    /// This gateway's prompts there fill its window.
-    pub is_window_full: bool,
-    /// Another request of the same tenant has reserved space there, and this one would be behind it.
-    pub is_reserved_by_own_tenant: bool,
+    /// Whose its work is.
+    pub tenants: Vec<TenantWork>,
+    /// What the request must leave free there.
+    pub reserved: room::Reserved,
 }
 
 impl Candidate {
@@ -150,10 +127,8 @@ impl Candidate {
             has_prompt: false,
             receives_prompt: false,
             traffic: None,
-            occupancy: None,
-            work_parts: WorkParts::default(),
-            is_window_full: false,
-            is_reserved_by_own_tenant: false,
+            tenants: Vec::new(),
+            reserved: room::Reserved::default(),
             tiers: None,
             reach: None,
             report: None,
@@ -282,8 +257,8 @@ pub enum NoPlace {
         /// Slots of the largest pool of a usable node.
         largest_blocks: u64,
     },
-    /// The objective cannot be met now, but could be by an idle cluster: refuse with Retry-After.
-    #[error("the first token would take {ttft_us} us and each further one {tpot_us} us")]
+    /// The objective cannot be met any more, but could have been by an idle cluster: refuse with Retry-After.
+    #[error("the first token would take {} ms and each further one {} ms", ttft_us.div_ceil(1000), tpot_us.div_ceil(1000))]
     Overloaded {
         /// Predicted for the plan that will meet the objective first: time to the first token, microseconds.
         ttft_us: u64,
@@ -301,14 +276,12 @@ impl<'a> Query<'a> {
         Self { nodes, costs, ask, policy: Policy::Auto, turn: 0 }
     }
 
-    /// [`Self::outlook`] for a request that cannot wait at its gateway.
+    /// The best place for a request without a deadline, whether or not it could start there now.
     ///
     /// # Errors
-    /// [`NoPlace`] when it can go nowhere. A place that another policy than [`Policy::Auto`] allows is not refused for the SLO, so that
-    /// a comparison compares places.
+    /// [`NoPlace`] when it can go nowhere.
     pub fn place(&self) -> Result<Decision, NoPlace> {
-        let outlook = self.outlook(&deadline::Goal::default())?;
-        outlook.overload.map_or(Ok(outlook.decision), Err)
+        Ok(self.outlook(&deadline::Goal::default())?.decision)
     }
 
     /// The cost of one plan, whether or not [`Self::place`] would consider it; `None` if one of its nodes is not in the query.

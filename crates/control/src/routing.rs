@@ -1,21 +1,19 @@
-//! What this gateway has learned for its next decisions: how far predictions were off, which prefixes are hot, what it decided before.
+//! What this gateway has learned for its next decisions: which prefixes are hot, and what it decided before.
 //! The rules are `crate::route`'s; here are their locks, their clock and their counters.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::route::correct::Corrections;
+use crate::route::Decision;
 use crate::route::hot::{Hot, HotPrefixes};
 use crate::route::policy::Policy;
-use crate::route::{Decision, NodeView};
-use millrace_types::ids::{BlockHash, NodeId, Time};
+use millrace_types::ids::{BlockHash, NodeId, RequestId, Time};
 use parking_lot::Mutex;
 
 use super::decisions::Decisions;
 use super::observe::{BeliefCounts, Learned};
 use super::quarantine::Quarantine;
-use super::queue::Queues;
 use super::reads::StoredPrompts;
 
 /// Added to the predicted time of a copy: until the index shows it.
@@ -26,7 +24,6 @@ const COPY_WAIT_MAX: Duration = Duration::from_secs(60);
 /// See the module.
 pub struct Routing {
     started: Instant,
-    corrections: Mutex<Corrections>,
     hot: Mutex<HotPrefixes>,
     pub decisions: Decisions,
     beliefs: Mutex<BeliefCounts>,
@@ -38,7 +35,8 @@ pub struct Routing {
     pub(crate) stored: Mutex<StoredPrompts>,
     /// When requests last overlapped on nodes that share cores.
     pub(crate) overlapped: Mutex<Option<Instant>>,
-    pub(crate) queues: Queues,
+    /// See [`Gateway::wake_with`](crate::gateway::Gateway::wake_with).
+    pub(crate) wake: OnceLock<Box<dyn Fn(RequestId) + Send + Sync>>,
     /// Requests that have ended nodes.
     pub quarantine: Quarantine,
     pub zones: super::zones::Zones,
@@ -62,13 +60,12 @@ impl Routing {
     pub fn new(started: Instant, decisions: Decisions) -> Self {
         Self {
             started,
-            corrections: Mutex::default(),
             hot: Mutex::default(),
             decisions,
             beliefs: Mutex::default(),
             stored: Mutex::default(),
             overlapped: Mutex::default(),
-            queues: Queues::default(),
+            wake: OnceLock::new(),
             quarantine: Quarantine::default(),
             zones: super::zones::Zones::default(),
             pauses: super::pause::Pauses::default(),
@@ -89,10 +86,7 @@ impl Routing {
     }
 
     /// Takes what one message taught.
-    pub fn learn(&self, now: Instant, learned: Learned) {
-        if let Some(seen) = &learned.seen {
-            self.corrections.lock().handle(self.time(now), seen);
-        }
+    pub fn learn(&self, learned: Learned) {
         if let Some(more) = &learned.believed {
             let mut counts = self.beliefs.lock();
             counts.prefill_belief += more.prefill_belief;
@@ -103,12 +97,6 @@ impl Routing {
         if let Some((no, observed)) = learned.observed {
             self.decisions.learned(no, observed);
         }
-    }
-
-    /// Puts each node's correction into its view.
-    pub fn correct(&self, now: Instant, views: &mut [NodeView]) {
-        let (corrections, time) = (self.corrections.lock(), self.time(now));
-        views.iter_mut().for_each(|view| view.correction = corrections.of(time, view.node, view.epoch));
     }
 
     /// What is hot of a prompt; counts it as asked for once more when it is `new`.

@@ -45,10 +45,10 @@ impl Stalls {
 }
 
 impl Gateway {
-    /// Says that the threads which serve requests keep up, and lets the queues act on the time.
+    /// Says that the threads which serve requests keep up, and lets the dispatchers act on the time.
     pub fn tick(&self, now: Instant) {
         self.routing.stalls.lock().tick(now);
-        self.update_queues(now);
+        self.tick_dispatchers(now);
     }
 
     /// Whether the gateway has stalled, and may not have read what arrived meanwhile.

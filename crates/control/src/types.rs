@@ -142,15 +142,20 @@ impl SessionHold {
         state.since.is_some() && state.until.is_none()
     }
 
-    /// Notes whether the request waits now. Returns whether it has waited and its response has begun, so that it must be served.
-    pub(crate) fn update(&self, now: Instant, is_held: bool) -> bool {
+    /// Whether the request has waited and its response has begun, so that it must be served.
+    pub(crate) fn is_promised(&self) -> bool {
+        let state = self.0.lock();
+        state.since.is_some() && state.has_begun_response
+    }
+
+    /// Notes whether the request waits now.
+    pub(crate) fn update(&self, now: Instant, is_held: bool) {
         let mut state = self.0.lock();
         if is_held {
             state.since.get_or_insert(now);
         } else {
             state.until.get_or_insert(now);
         }
-        state.since.is_some() && state.has_begun_response
     }
 }
 

@@ -176,16 +176,15 @@ impl Gateway {
     }
 
     /// Charges the links that an attempt of `tokens` uses, for its KV transfer and its fetch.
-    pub(crate) fn charge_zones(&self, now: Instant, Route { decision, reads, .. }: &Route, tokens: usize) {
+    pub(crate) fn charge_zones(&self, now: Instant, cluster: &Cluster, Route { decision, reads, .. }: &Route, tokens: usize) {
         if !self.has_zones() {
             return;
         }
         let blocks = (tokens.div_ceil(self.block_tokens()) as u32).saturating_sub(decision.decode_cached_blocks);
         let transfer = decision.decode.map(|decode| (decision.prefill, decode, blocks));
         let fetch = reads.reach.and_then(|reach| Some((reach.holder?, decision.prefill, reach.peer_blocks)));
-        let cluster = self.cluster.read();
         for (from, to, blocks) in transfer.into_iter().chain(fetch) {
-            if let Some((from, to)) = self.crossing(&cluster, from, to) {
+            if let Some((from, to)) = self.crossing(cluster, from, to) {
                 let bytes = u64::from(blocks) * self.served.moved_block_bytes(tokens);
                 self.routing.zones.change(now, (&from, &to), |link, cap| link.place(now, bytes, cap));
             }

@@ -267,7 +267,10 @@ fn check_bounds(frame: &Frame) -> Result<(), FrameError> {
         Frame::OpenTransfer(open) => check_ticket(&open.assignment.ticket),
         Frame::FetchRequest(request) => bound("blocks", request.fetch.names.len(), TOKENS_MAX),
         Frame::HistoryOffer(offer, _) => bound("blocks", offer.names.len(), TOKENS_MAX),
-        Frame::Tiers(load) => load.stores().try_for_each(|(_, store)| bound("bytes of an error", store.error.len(), 2 * TEXT_MAX)),
+        Frame::NodeReport(report) => {
+            bound("tenants", report.tenants.len(), millrace_types::message::TenantWork::LISTED_MAX)?;
+            report.tiers.stores().try_for_each(|(_, store)| bound("bytes of an error", store.error.len(), 2 * TEXT_MAX))
+        }
         Frame::Delta(delta) => bound("operations", delta.ops.len(), DELTA_OPS_MAX),
         Frame::Snapshot(page) => bound("blocks", page.blocks.len(), SNAPSHOT_PAGE_MAX),
         Frame::Replicas(replicas) => bound("replicas", replicas.len(), REPLICAS_TOLD_MAX),

@@ -37,6 +37,7 @@ mod trials;
 mod twins;
 mod upkeep;
 mod windows;
+mod work;
 mod writes;
 
 use alloc::collections::{BTreeMap, VecDeque};
@@ -503,6 +504,7 @@ impl Batch {
         let session = assignment.session.take();
         let mut sequence = Sequence::new(now, assignment, &self.config, window_from.is_some());
         sequence.held.fixed_from = window_from;
+        sequence.is_turn = session.as_ref().is_some_and(|turn| turn.is_continued);
         self.take_over_background(&sequence.names);
         sequence.held.places = self.find_places(&sequence, session.as_ref());
         self.masks.add_grammar(&mut sequence);

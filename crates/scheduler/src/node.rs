@@ -30,6 +30,7 @@ mod peers;
 mod precopies;
 mod preloads;
 mod rates;
+mod report;
 mod roles;
 mod serving;
 mod sessions;
@@ -43,7 +44,6 @@ mod tier_reports;
 mod traffic;
 mod upkeep;
 mod uplinks;
-mod work;
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::string::String;
@@ -136,12 +136,12 @@ pub struct Node {
     serving: serving::Serving,
     copies: copies::Copies,
     succession: succession::Succession,
-    tier_reports: tier_reports::TierReports,
+    hits: millrace_types::message::Hits,
     /// A load or a hold has ended since the last step was planned.
     step_due: bool,
     rates: Rates,
-    roles: Option<roles::Roles>,
-    reports: work::WorkReports,
+    roles: roles::Roles,
+    reports: report::Reports,
     sharing: sharing::Sharing,
     sessions: sessions::Sessions,
     cache_use: cache_use::CacheUseReports,
@@ -191,9 +191,10 @@ impl Node {
         self.watchdog.advance(now, self.loads.may_hold_up_engine());
         match input {
             NodeInput::UplinkUp(replica, link) => {
-                self.uplinks.up(now, replica, link);
+                self.uplinks.up(replica, link);
+                self.sharing.connect(replica);
                 self.announce_startup(link);
-                self.report_tiers_anew();
+                self.reports.hasten();
             }
             NodeInput::Dialed(link) => self.on_dialed(link),
             NodeInput::PeerUp(link, name, epoch) => _ = self.peers.by_link.insert(link, (name, epoch)),
@@ -243,9 +244,8 @@ impl Node {
         let arriving = self.arriving.values().filter_map(|arriving| arriving.machine.deadline()).min();
         let stop = self.stopping.filter(|_| !self.has_drained()).map(|stopping| stopping.deadline(self.may_leave()));
         let parts = [self.batch.deadline(), self.peers.doubts.deadline(), self.upkeep.deadline(self.now), self.tiers_deadline()];
-        let all = [Some(self.uplinks.deadline()), leaving, arriving, stop, self.watchdog.deadline()].into_iter().chain(parts);
-        let all =
-            all.chain([self.reports.deadline(), self.cache_use.deadline(self.stores.has_losses()), self.migrating.deadline()]);
+        let all = [self.uplinks.deadline(), leaving, arriving, stop, self.watchdog.deadline()].into_iter().chain(parts);
+        let all = all.chain([self.report_deadline(), self.migrating.deadline()]);
         all.flatten().min().unwrap_or(self.now)
     }
 
@@ -337,7 +337,6 @@ impl Node {
         match self.uplinks.replica(link) {
             Some(replica) => {
                 self.uplinks.down(replica);
-                self.reports.forget(replica);
                 self.sharing.forget(replica);
                 self.cache_use.forget(replica);
                 self.cancel_all_of(replica);
@@ -396,13 +395,10 @@ impl Node {
         self.join_round();
         self.look_on();
         self.drain_batch();
-        let (now, batch, rates, counts) = (self.now, &self.batch, &self.rates, self.counts);
-        self.uplinks.advance(now, || rates.load(now, batch, counts), &mut self.effects);
+        self.uplinks.advance(self.now, &mut self.effects);
         self.publish();
-        self.report_role();
-        self.report_work();
         self.turn_sessions();
-        self.report_cache_use();
+        self.report_if_due();
         self.note_freed();
         let has_stopped = self.stopped();
         if self.may_exit(has_stopped) {

@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 use millrace_cluster::cluster::{Answer, Command, Entry, PolicyCommand, Spec, TenantSetting};
 use millrace_control::SharedCluster;
 use millrace_control::decisions::Decisions;
+use millrace_control::dispatcher::WaitReason;
 use millrace_control::drive::InMemory;
 use millrace_control::gateway::Gateway;
 use millrace_control::models::{Models, Served, Weights};
 use millrace_control::pause::Answered;
-use millrace_control::queue::WaitReason;
 use millrace_control::rotation::{GatewayLoad, Rotation};
 use millrace_control::routing::Routing;
 use millrace_control::types::{DEFAULT_TENANT, Output, RequestSpec, SubmitError};
@@ -43,7 +43,6 @@ pub(crate) fn start(setup: &Setup, base: Instant) -> Result<Vec<Coordinator>, Se
         // `millload size` gives gateways the memory for their requests.
         gateway.registry.raise_capacity(u32::MAX as usize);
         let machine = InMemory::new(base, gateway);
-        machine.enable_queue();
         Coordinator { machine, timer: NO_TIMER }
     };
     let coordinators: Vec<_> = (1..=setup.gateways.into()).map(ReplicaId).map(start).collect();

@@ -95,7 +95,7 @@ impl Simulator {
         if tiers.disk.or(tiers.shared).is_some() {
             self.idle.write_delay_us = self.idle.write_delay_us.max(tiers.write_delay_us);
         }
-        setup.roles.get_or_insert_default().pinned = self.setup.pins_roles;
+        setup.roles.pinned = self.setup.pins_roles;
         setup.zone.clone_from(&host.zone);
         setup.device = engine.cache.as_ref().map(|cache| cache.report());
         if let Some(drafts) = &self.setup.drafts {

@@ -249,14 +249,20 @@ bugs! {
     Queue {
         /// Every tenant has the same weight.
         WeightIgnored,
-        /// Output beyond the advance costs a tenant nothing.
+        /// More weight counts as less.
+        WeightInverted,
+        /// Output costs a tenant nothing.
         OutputFree,
         /// A tenant that was idle may use up the service that it missed.
         IdleEarnsCredit,
         /// A light tenant queues behind a heavy one on the nodes.
         LightWaits,
-        /// Prompts still fill their gateway's window after their clients have left.
-        WindowLeaks,
+        /// A tenant's requests go by arrival alone.
+        SmallRequestsQueue,
+        /// A request that cannot start at once is refused for its SLO.
+        RefusedWithoutWait,
+        /// A node takes a sequence only if its pool holds all of `max_tokens`.
+        MaxTokensFilters,
         /// A long prompt waits for as long as shorter ones come.
         LongPromptStarves,
         /// Sessions are let in whether or not they fit in memory.
@@ -267,8 +273,12 @@ bugs! {
         HeldForGood,
         /// A session waits for memory although the nodes are idle.
         HeldBesideIdleNodes,
-        /// The capacity that is reserved for growth has no bound.
-        ReserveUnbounded,
+        /// Each tenant's first history fits, however many tenants there are.
+        FirstHistoryAlwaysFits,
+        /// Sessions may fill a disk, however slow it is.
+        DiskAddsRoom,
+        /// Each node counts as having the caches of all.
+        CachesCountedTwice,
         /// A request is prefilled again and again while the decode pool is full.
         FullPoolRetried,
         /// A request waits for its best node, however long another one is free.
@@ -307,8 +317,6 @@ bugs! {
         RefusalForgotten,
         /// A request is refused although the operator chose to serve late.
         LateRefused,
-        /// Requests with an SLO are released whatever service their tenants have had.
-        DeadlineBeforeWeight,
         /// A request goes to a node although its sequence would miss the TPOT SLO there.
         DecodeOverfilled,
         /// A sequence on a draining node stops although no other node has a row for it.

@@ -102,7 +102,7 @@ fn plain_frames() -> Vec<Frame> {
         Frame::Join(join("prefill-1", Role::Prefill)),
         Frame::Joined { node, epoch },
         Frame::JoinRefused { reason: detail.clone(), retry: true },
-        Frame::Heartbeat { node, epoch, load: load() },
+        node_report(|_| {}),
         Frame::Delta(delta()),
         Frame::DeltaApplied { epoch, seq: 5 },
         Frame::WantSnapshot { epoch },
@@ -213,13 +213,10 @@ fn frames_with_options() -> Vec<Frame> {
     let (mut details, mut ranks) = (millrace_types::message::NodeDetails::default(), millrace_types::message::Ranks::default());
     (ranks.tensor, ranks.pipeline, ranks.expert, ranks.hosts) = (8, 3, true, 6);
     details.ranks = Some(ranks);
-    let report = millrace_types::message::RoleReport::new(Role::Prefill, 64);
-    let roles = [Frame::RoleReport(report), Frame::ReportWork];
     let others = [Frame::Indexing, Frame::Indexed(Epoch(3), 9), Frame::NodeDetails(details)];
 
     // A chain of so many arrays overflows the stack of an unoptimised build.
     let mut all = Vec::from(tagged);
-    all.extend(roles);
     all.extend(others);
     all.extend(image_frames(Assignment::new(ticket.clone())));
     all.extend(fault_frames(ticket));
@@ -247,6 +244,12 @@ fn frames_with_options() -> Vec<Frame> {
     all
 }
 
+fn node_report(change: impl FnOnce(&mut NodeReport)) -> Frame {
+    let mut report = NodeReport::new((NodeId(1), Epoch(2)), Role::Prefill, load());
+    change(&mut report);
+    Frame::NodeReport(report)
+}
+
 fn weights_frames() -> [Frame; 5] {
     let (mut details, mut query, mut answer) = (NodeDetails::default(), WeightsQuery::default(), WeightsAnswer::default());
     details.offers_model = Some("org/name@c0ffee".into());
@@ -261,7 +264,7 @@ fn deadline_frames(ticket: &Ticket) -> [Frame; 3] {
     let (mut assignment, mut work) = (Assignment::new(ticket.clone()), millrace_types::message::Work::default());
     (assignment.step_target_us, assignment.ttft_slo_us, assignment.waited_us, assignment.short_answer_tokens) = (1, 2, 3, 4);
     (work.times, work.sequences, work.backlog_us) = (millrace_types::message::StepTimes::linear(7_000, 100, 25), 5, 6);
-    [Frame::Assignment(assignment), Frame::Work(work, vec![ticket.attempt]), Frame::FirstToken(ticket.attempt)]
+    [Frame::Assignment(assignment), node_report(|report| report.work = work), Frame::FirstToken(ticket.attempt)]
 }
 
 fn drain_frames(ticket: &Ticket) -> [Frame; 5] {
@@ -276,44 +279,38 @@ fn drain_frames(ticket: &Ticket) -> [Frame; 5] {
 
     [
         Frame::Assignment(assignment),
-        Frame::CacheUse(cache),
+        node_report(|report| report.cache = Some(cache)),
         Frame::Successors(vec![Successor::new(Source::new(peer, Role::Decode))]),
         Frame::HistoryOffer(Offer::new(owner, vec![last], 6), Some(session)),
         Frame::HistoryTaken(last, true),
     ]
 }
 
-fn sharing_frames(ticket: &Ticket) -> [Frame; 2] {
-    use millrace_types::message::{NodeReservation, QueueReport, Reservation, TenantUse, WorkDetails};
+fn sharing_frames(ticket: &Ticket) -> [Frame; 4] {
+    use millrace_types::message::{Charge, Lack, QueueReport, Reservation, Standing, TenantWork};
     let owner = ticket.tenant_key.owner();
-    let reservation = Reservation {
-        request: ticket.attempt.request,
-        owner,
-        priority: -1,
-        blocks: 2,
-        needs_step_time: true,
-        ..Default::default()
-    };
-    let used = TenantUse { owner, charged_us: -3, is_waiting: true, one_shot_tokens: 4, ..Default::default() };
+    let standing = Standing { owner, is_flex: true, usage_ns: 1, priority: -1, waited_us: 5 };
+    let reservation =
+        Reservation { request: ticket.attempt.request, standing, lack: Lack::StepTime, blocks: 2, passed_permille: 8 };
+    let charge = Charge { owner, is_flex: false, engine_us: -3 };
 
-    let report = QueueReport {
-        reservations: Some(vec![(reservation, 5)]),
-        tenants: vec![used],
+    let from_gateway = QueueReport {
+        reservation: Some(reservation),
+        charges: vec![charge],
+        turns: Vec::new(),
         waiting_sessions: vec![(owner, 6)],
-        weights: Some(vec![(owner, 7)]),
     };
-
-    let on_node = NodeReservation { gateway: ticket.gateway, reservation, passed_permille: 8 };
-    let mut work = WorkDetails::default();
-    work.parts.flex_blocks = 9;
-    work.parts.tpot_slo_us = 10;
-    work.reservations = vec![on_node];
-    work.tenants = vec![(ticket.gateway, used)];
-    [Frame::QueueReport(report), Frame::WorkDetails(work)]
+    let from_node = node_report(|report| {
+        report.tenants.push(TenantWork { owner, sequences: 4, blocks: 9, prompts: 1, backlog_us: 10, ..Default::default() });
+        report.arrived.push(ticket.attempt);
+        report.reservations.push(reservation);
+        report.charges.push(charge);
+    });
+    [Frame::QueueReport(from_gateway), from_node, Frame::TenantWeights(vec![(owner, 7)]), Frame::Expect(ticket.attempt, 11)]
 }
 
 fn rank_frames(ticket: &Ticket) -> [Frame; 3] {
-    use millrace_types::message::{CacheUse, QueuedTurn, SessionRank, SessionReport, SessionTurn};
+    use millrace_types::message::{CacheUse, QueueReport, QueuedTurn, SessionRank, SessionReport, SessionTurn};
     let rank = SessionRank { priority: -1, is_outside: true, began: 2 };
     let report = SessionReport::new(ticket.tenant_key.owner(), SessionTurn::default(), None);
     let turns = vec![QueuedTurn { report, rank, is_held: true, waited_us: 3 }];
@@ -321,7 +318,11 @@ fn rank_frames(ticket: &Ticket) -> [Frame; 3] {
     assignment.session_rank = rank;
     let mut cache = CacheUse { session_ranks: vec![rank], ..Default::default() };
     cache.queued_turns.clone_from(&turns);
-    [Frame::Assignment(assignment), Frame::CacheUse(cache), Frame::QueuedTurns(turns)]
+    [
+        Frame::Assignment(assignment),
+        node_report(|report| report.cache = Some(cache)),
+        Frame::QueueReport(QueueReport { turns, ..Default::default() }),
+    ]
 }
 
 fn session_frames(ticket: &Ticket) -> [Frame; 3] {
@@ -347,7 +348,7 @@ fn session_frames(ticket: &Ticket) -> [Frame; 3] {
     cache.load.eviction_age_us = 7;
     cache.shared_capacity_blocks = 1000;
     cache.sessions = vec![SessionReport::new(ticket.tenant_key.owner(), turn, Some(9))];
-    [Frame::Assignment(assignment), Frame::ReportCacheUse, Frame::CacheUse(cache)]
+    [Frame::Assignment(assignment), Frame::ReportCacheUse, node_report(|report| report.cache = Some(cache))]
 }
 
 fn loss_frames(ticket: &Ticket, token: &ScoredToken) -> [Frame; 7] {
@@ -372,11 +373,11 @@ fn loss_frames(ticket: &Ticket, token: &ScoredToken) -> [Frame; 7] {
     [
         Frame::ScoredToken(scored),
         Frame::FetchRequest(request),
-        Frame::CacheUse(cache),
+        node_report(|report| report.cache = Some(cache)),
         Frame::ShortFetch(ticket.attempt, short),
         Frame::Unwritten(ticket.attempt),
         Frame::WillWrite(block(4), 2),
-        Frame::CacheUse(losses),
+        node_report(|report| report.cache = Some(losses)),
     ]
 }
 
@@ -485,7 +486,7 @@ fn standby_frames() -> [Frame; 3] {
         session_requests: vec![Some(millrace_types::ids::RequestId(7)), None],
         ..Default::default()
     };
-    [Frame::NodeDetails(details), Frame::Standby(true), Frame::CacheUse(cache)]
+    [Frame::NodeDetails(details), Frame::Standby(true), node_report(|report| report.cache = Some(cache))]
 }
 
 fn probe_frames() -> [Frame; 6] {
@@ -572,7 +573,7 @@ fn tier_frames() -> [Frame; 9] {
     let mut policy = StoragePolicy::default();
     (policy.index, policy.quotas, policy.evictions) = (9, vec![(Owner(3), 4096)], vec![(8, Evict::Owner(Owner(3)))]);
     [
-        Frame::Tiers(load),
+        node_report(|report| report.tiers = load),
         Frame::Hits(attempt(), hits),
         Frame::Tenants(vec![Owner(3)]),
         Frame::Successor(Some(source()), true),

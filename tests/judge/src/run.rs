@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
+use millrace_control::dispatcher::WaitReason;
 use millrace_control::failure::FailureReason;
-use millrace_control::queue::WaitReason;
 use millrace_control::types::{FailureKind, Output, SubmitError};
 use millrace_simulator::Simulator;
 

@@ -67,8 +67,25 @@ fn quick_a_burst_on_new_nodes_holds_no_other_tenant() {
     holds(mixed::burst_at_start, 2);
 }
 
+#[test]
+fn quick_granted_priorities_starve_no_other_tenant() {
+    holds(mixed::granted_flood, 1);
+}
+
 mod slow {
     use super::*;
+
+    #[test]
+    fn generated_mixes_have_every_property() {
+        for seed in [3, 5, 8] {
+            println!("{}", millrace_judge::properties::assert_holds(seed, ""));
+        }
+    }
+
+    #[test]
+    fn short_sequences_do_not_keep_a_long_one_from_its_step_time() {
+        holds(mixed::long_context, 1);
+    }
 
     #[test]
     fn prompts_that_wait_for_blocks_stop_no_chat() {

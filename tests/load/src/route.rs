@@ -83,10 +83,6 @@ fn views(holders: &Holders, names: &[BlockHash]) -> Vec<Candidate> {
         epoch: Epoch(node.into()),
         load: Load { running: u32::from(node % 5), queued_tokens: u64::from(node) * 100, ..Load::default() },
         prefix_blocks: prefixes.binary_search_by_key(&NodeId(node.into()), |(node, _)| *node).map_or(0, |at| prefixes[at].1),
-        inflight_tokens: 0,
-        inflight_pairs: 0,
-        inflight_sequences: 0,
-        correction: Default::default(),
     };
     (1..=NODES).map(view).map(Candidate::new).collect()
 }

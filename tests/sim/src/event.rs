@@ -183,6 +183,8 @@ pub enum Act {
     Share(Vec<millrace_control::quarantine::Quarantined>),
     /// A node says something to the gateway of this replica.
     Gateway(NodeId, NodeEvent),
+    /// The dispatcher has a verdict for this request.
+    Wake(millrace_types::ids::RequestId),
     /// The gateway of this replica looks after its requests.
     Look,
     /// What an operator gets.

@@ -332,11 +332,12 @@ impl World {
 
     /// A frame arrives from `peer`. Changes the reports of the slow node.
     pub(crate) fn migration_frame(&self, peer: Option<Host>, frame: &mut Frame) {
-        if let Frame::Work(work, _) = frame
+        if let Frame::NodeReport(report) = frame
             && peer.is_some()
             && self.migrations.as_ref().is_some_and(|own| own.slow == peer)
         {
-            (work.sequences, work.times) = (2, StepTimes::linear(60_000_000, 100, 25));
+            report.work.sequences = 2;
+            report.work.times = StepTimes::linear(60_000_000, 100, 25);
         }
     }
 }

@@ -10,6 +10,7 @@ use std::panic::{self, PanicHookInfo, catch_unwind};
 
 use anstream::println;
 use millrace_judge::cases::{self, deadlines, mixed};
+use millrace_judge::properties::assert_holds;
 use millrace_types::planted::{Area, Bug, plant};
 
 use crate::{Options, operations, run};
@@ -82,6 +83,20 @@ const fn breaks(bug: Bug) -> &'static [&'static str] {
         // A bug without an invariant is never found.
         _ => &[],
     }
+}
+
+/// The property of generated mixes that a bug breaks, if no smaller case shows it.
+fn breaks_property(bug: Bug) -> Option<cases::Case> {
+    Some(match bug {
+        Bug::WeightInverted => |seed| assert_holds(seed, "more weight"),
+        Bug::FirstHistoryAlwaysFits => |seed| assert_holds(seed, "splitting a tenant"),
+        Bug::DiskAddsRoom => |seed| assert_holds(seed, "a disk"),
+        Bug::CachesCountedTwice => |seed| assert_holds(seed, "another node"),
+        Bug::MaxTokensFilters => |seed| assert_holds(seed, "max_tokens"),
+        Bug::SmallRequestsQueue => |seed| assert_holds(seed, "a small request"),
+        Bug::RefusedWithoutWait => |seed| assert_holds(seed, "is not refused"),
+        _ => return None,
+    })
 }
 
 /// Whether a bug costs only hits, so that it takes the worlds of [`crate::tiers::histories`] to show it.
@@ -176,13 +191,13 @@ impl Mutant {
             Self(Area::Tier, _) => &["I2"],
             Self(Area::Role, _) => &["I17"],
             Self(Area::Queue, Bug::SessionsThrash | Bug::SessionsUnshared | Bug::HeldForGood) => &["I15"],
-            Self(Area::Queue, Bug::HeldBesideIdleNodes | Bug::ReserveUnbounded) => &["I24"],
+            Self(Area::Queue, Bug::HeldBesideIdleNodes) => &["I24"],
             Self(Area::Queue, Bug::FullPoolRetried) => &["I25"],
             Self(Area::Queue, Bug::WaitCostsNothing) => &["I30"],
             Self(Area::Queue, Bug::ReservationIgnored | Bug::ReservationsLocal) => &["I31"],
             Self(Area::Queue, Bug::ReservedTooEarly | Bug::WaitingTurnUnheard) => &["I31"],
             Self(Area::Queue, Bug::FlexLocal) => &["I32"],
-            Self(Area::Queue, Bug::WindowLeaks) => &["I14", "I30"],
+            Self(Area::Queue, bug) if breaks_property(bug).is_some() => &["I33"],
             Self(Area::Queue, _) => &["I14"],
             Self(Area::Schedule, Bug::StoppedWithoutTarget) => &["I21"],
             Self(Area::Schedule, _) => &["I19"],
@@ -202,11 +217,9 @@ impl Mutant {
             Self(Area::Tier, _) => ("tiers", None),
             Self(Area::Queue, Bug::LightWaits) => ("light tenant", Some(cases::light_tenant)),
             Self(Area::Queue, Bug::LongPromptStarves) => ("starvation", Some(cases::starvation)),
-            Self(Area::Queue, Bug::WindowLeaks) => ("impatience", Some(cases::impatience)),
             Self(Area::Queue, Bug::SessionsThrash) => ("sessions", Some(cases::sessions)),
             Self(Area::Queue, Bug::SessionsUnshared | Bug::HeldForGood) => ("two tenants", Some(cases::sessions_of_two_tenants)),
             Self(Area::Queue, Bug::HeldBesideIdleNodes) => ("idle nodes", Some(cases::idle_nodes)),
-            Self(Area::Queue, Bug::ReserveUnbounded) => ("large tool results", Some(cases::large_tool_results)),
             Self(Area::Queue, Bug::FullPoolRetried) => ("full decode pools", Some(crate::tiers::histories::full_pools::burst)),
             Self(Area::Queue, Bug::WaitCostsNothing) => ("a full node beside a free one", Some(mixed::full_beside_free)),
             Self(Area::Queue, Bug::ReservationIgnored | Bug::ReservationsLocal) => {
@@ -217,11 +230,11 @@ impl Mutant {
             Self(Area::Queue, Bug::FlexLocal) => ("flex work at another gateway", Some(mixed::flex_elsewhere)),
             Self(Area::Queue, Bug::ChargesLocal) => ("tenants at different gateways", Some(mixed::tenants_apart)),
             Self(Area::Queue, Bug::StepsUnshared) => ("shared steps", Some(mixed::shared_steps)),
+            Self(Area::Queue, bug) if let Some(check) = breaks_property(bug) => ("mixes", Some(check)),
             Self(Area::Queue, _) => ("weights", Some(cases::weights)),
             Self(Area::Schedule, Bug::NobodyYields) => ("yielding", Some(deadlines::yielding)),
             Self(Area::Schedule, Bug::RefusalForgotten) => ("long prompts", Some(deadlines::long_prompts)),
             Self(Area::Schedule, Bug::LateRefused) => ("serving late", Some(deadlines::serving_late)),
-            Self(Area::Schedule, Bug::DeadlineBeforeWeight) => ("weights under an SLO", Some(deadlines::weights)),
             Self(Area::Schedule, Bug::DecodeOverfilled) => ("a burst of sequences", Some(deadlines::burst)),
             Self(Area::Schedule, Bug::StoppedWithoutTarget) => {
                 ("a drain into a full node", Some(crate::migration::run_full_target))

@@ -381,7 +381,7 @@ impl World {
             return;
         }
         // Pings are as frequent as heartbeats.
-        if matches!(frame, Frame::Heartbeat { .. }) {
+        if matches!(frame, Frame::NodeReport(_)) {
             self.push(host, ReplicaEvent::Acknowledged(link));
         }
         self.push(host, ReplicaEvent::Frame(link, Box::new(frame)));

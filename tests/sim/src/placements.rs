@@ -133,11 +133,11 @@ impl Placements {
     }
 
     /// Checks the decision that the gateway has just made for `request`. Without the tenant's key it makes none.
-    pub fn check(&mut self, desk: Desk<'_>, request: &RequestState, avoid: &[NodeId]) {
+    pub fn check(&mut self, desk: Desk<'_>, request: &RequestState, avoid: &[NodeId], has_waited: bool) {
         let Some(hashes) = block_hashes(desk, request) else { return };
-        let record =
-            desk.replica.gateway.routing.decisions.find(&Filter::default(), 1).pop().expect("every decision is recorded").record;
-        assert_eq!(record.attempt, request.next_attempt(), "the newest decision is this attempt's");
+        let filter = Filter { request: Some(request.id()), ..Filter::default() };
+        let record = desk.replica.gateway.routing.decisions.find(&filter, 1).pop().expect("every decision is recorded").record;
+        assert_eq!(record.attempt, request.next_attempt(), "the request's newest decision is this attempt's");
         let tenant = Caller::of(request.id()).tenant;
         for block in &hashes {
             let owner = *self.owners.entry(*block).or_insert(tenant);
@@ -145,7 +145,10 @@ impl Placements {
         }
         check_prefixes(&desk.replica.cluster(), &hashes);
         self.check_slo(desk, request, &record);
-        self.check_hot(desk, &hashes, record.hot);
+        // Others may have been counted since the dispatcher decided for a request that waited.
+        if !has_waited {
+            self.check_hot(desk, &hashes, record.hot);
+        }
         let Ok(decision) = &record.placed else { return };
         let avoid: Vec<NodeId> = request.avoid().iter().chain(avoid).copied().collect();
         check_choice(desk, decision, &avoid, request.holder());

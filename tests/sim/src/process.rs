@@ -218,22 +218,20 @@ impl World {
         if self.hosts[host].life != life || report && self.random.chance(self.plan.faults.report_lost) {
             return;
         }
-        if let Frame::Heartbeat { load, .. } = &mut *message
+        if let Frame::NodeReport(report) = &mut *message
             && let Some((peer, _)) = self.other_end(link, host)
         {
-            load.queued_tokens += if self.hosts[peer].role == Role::Decode { self.plan.split_bias } else { 0 };
+            if self.hosts[peer].role == Role::Decode {
+                report.load.queued_tokens += self.plan.split_bias;
+                report.work.backlog_us += report.work.times.prompt_us(0, self.plan.split_bias);
+                report.work.dated_backlog_us += report.work.times.prompt_us(0, self.plan.split_bias);
+            }
+            self.swing_demand(&mut report.role);
+
             // Pings are not simulated: they are as frequent as heartbeats, and acknowledged while both directions are open.
             if !self.unreachable(host, peer) {
                 self.tell_replica(host, ReplicaEvent::Acknowledged(link));
             }
-        }
-        if let Frame::Work(work, _) = &mut *message
-            && self.other_end(link, host).is_some_and(|(peer, _)| self.hosts[peer].role == Role::Decode)
-        {
-            work.backlog_us += work.times.prompt_us(0, self.plan.split_bias);
-        }
-        if let Frame::RoleReport(report) = &mut *message {
-            self.swing_demand(report);
         }
         if let Frame::NodeDetails(details) = &*message {
             self.gateway.placements.coverage.path_samples += details.paths.len() as u64;
@@ -377,6 +375,7 @@ impl World {
                 }
             }
             Act::Gateway(from, event) => self.tell_gateway(host, from, event),
+            Act::Wake(id) => self.schedule(0, Event::Request(crate::gateway::client(id), crate::event::RequestEvent::Tick)),
             Act::Tier(TierAct::Storage(medium, job, pages)) => self.storage_task(host, life, Task::Job(medium, job, pages)),
             Act::Tier(TierAct::Down) => {}
             Act::Look => self.sweep(host),

@@ -111,7 +111,6 @@ impl Replica {
         // Short, so that nodes return to a cluster that has forgotten them.
         duties.retention = Retention { left_us: 2_000_000, dead_us: 7_000_000 };
         let machines = drive::Stepped::new(started, &gateway, duties);
-        gateway.enable_queue(machines.waker());
         Ok(Self {
             id,
             base,
@@ -279,6 +278,7 @@ impl Replica {
                 other => panic!("{other:?} is not simulated"),
             }
         }
+        self.acts.extend(std::iter::from_fn(|| self.machines.poll_woken()).map(Act::Wake));
     }
 
     fn log_status(&self) -> LogStatus {

@@ -20,13 +20,12 @@ pub type Roles = BTreeMap<(Host, Life), (Role, Option<Time>)>;
 
 impl World {
     /// How the next process on a host takes part.
-    pub(crate) fn role_setup(&self, host: Host) -> Option<RoleSetup> {
-        let setup = RoleSetup { pinned: self.is_pinned(host), ..Default::default() };
-        self.plan.is_elastic().then_some(setup)
+    pub(crate) fn role_setup(&self, host: Host) -> RoleSetup {
+        RoleSetup { pinned: self.is_pinned(host), ..Default::default() }
     }
 
     fn is_pinned(&self, host: Host) -> bool {
-        (self.plan.slots as usize / 2 + host).is_multiple_of(5)
+        !self.plan.is_elastic() || (self.plan.slots as usize / 2 + host).is_multiple_of(5)
     }
 
     /// Changes a report on its way to a coordinator.
@@ -41,7 +40,8 @@ impl World {
 
     /// A node sends a frame.
     pub(crate) fn check_role(&mut self, (host, life): (Host, Life), frame: &Frame) {
-        let Frame::RoleReport(report) = frame else { return };
+        let Frame::NodeReport(report) = frame else { return };
+        let report = &report.role;
         let (is_pinned, state) = (self.is_pinned(host), &self.hosts[host]);
         let (role, changed) = self.roles.entry((host, life)).or_insert((state.role, None));
         if report.role == *role {

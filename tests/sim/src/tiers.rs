@@ -301,7 +301,7 @@ impl World {
         setup.device = self.hardware.device_report(None);
         // Gateways that place requests need the reports that nodes ship with.
         let is_routed = self.coordinators.policy.is_some();
-        setup.roles = is_routed.then(RoleSetup::default);
+        setup.roles = RoleSetup { pinned: !is_routed, ..RoleSetup::default() };
         let mut node = Node::new(&self.plan, setup);
         node.details = is_routed.then(|| node.machine.details());
         node.unchecked_turns = self.hardware.unchecked_turns;

@@ -25,16 +25,11 @@ pub struct InMemory {
 }
 
 impl InMemory {
-    /// A replica without links. Its requests never wait at the gateway until [`Self::enable_queue`] is called.
+    /// A replica without links.
     pub fn new(now: Instant, gateway: Gateway) -> Self {
         let info = ReplicaInfo { http_address: format!("gateway-{}", gateway.me), pid: 0, instance: 0 };
         let stepped = Stepped::new(now, &gateway, DutiesSetup::new(info, || TenantKey([0; 32])));
         Self { gateway, stepped, requests: BTreeMap::new(), timers: Timers::default(), outputs: VecDeque::new() }
-    }
-
-    /// Lets new requests wait while the nodes are full, as the coordinator does.
-    pub fn enable_queue(&self) {
-        self.gateway.enable_queue(self.stepped.waker());
     }
 
     /// Its rules and the applied state.

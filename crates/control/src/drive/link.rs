@@ -14,12 +14,13 @@ use std::time::{Duration, Instant};
 use millrace_cluster::cluster::{Command, Eviction, NodeState};
 use millrace_types::ids::{Epoch, NodeId};
 use millrace_types::message::{
-    CacheReport, Frame, HandoverStats, Hello, ImageRequest, LossReport, QueueReport, Role, ScoredToken, Source,
+    CacheReport, Frame, HandoverStats, Hello, ImageRequest, LossReport, NodeReport, Role, ScoredToken, Source,
 };
 use tracing::{debug, info, warn};
 
 use super::{NewTenantKey, Proposed};
 use crate::deltas::{Report, Reported};
+use crate::dispatcher::News;
 use crate::gateway::Gateway;
 use crate::join::Identity;
 use crate::models::Offer;
@@ -121,7 +122,6 @@ pub struct NodeLink {
 /// What the node has been told.
 #[derive(Default)]
 struct Told {
-    wants_work: bool,
     wants_cache_use: bool,
     weights: Option<Vec<(millrace_types::identity::Owner, u32)>>,
     tenants: bool,
@@ -213,13 +213,7 @@ impl NodeLink {
     fn on_frame(&mut self, now: Instant, frame: Frame) {
         let (nodes, name) = (&self.shared.gateway.nodes, &self.who.name);
         match frame {
-            Frame::Heartbeat { node, epoch, load } => {
-                if self.speaks_for_itself(node) {
-                    self.shared.gateway.nodes.heartbeat(now, &self.who.name, self.id, (node, epoch), load);
-                    self.ask_for_cache_use(node);
-                    self.tell_weights();
-                }
-            }
+            Frame::NodeReport(report) => self.on_node_report(now, report),
             Frame::ScoredToken(token) => self.on_token(now, token),
             Frame::Hits(attempt, hits) => self.on_event(now, NodeEvent::Hits(attempt, hits)),
             Frame::Trial(attempt, step) => self.on_event(now, NodeEvent::Trial(attempt, step)),
@@ -234,39 +228,36 @@ impl NodeLink {
                 self.shared_memory_peers.clone_from(&details.shared_memory_peers);
                 nodes.reported_details(name, self.id, details);
             }
-            Frame::RoleReport(report) => {
-                nodes.reported_role(name, self.id, report);
-                self.told.wants_work = self.told.wants_work || self.send(Frame::ReportWork);
-            }
-            Frame::Work(work, expected) => {
-                nodes.reported_work(now, name, self.id, work);
-                self.shared.gateway.heard_work(now, self.member().map(|(node, _)| node), &work, &expected);
-            }
-            Frame::WorkDetails(details) => {
-                nodes.reported_work_parts(name, self.id, details.parts);
-                if let Some((node, _)) = self.member() {
-                    self.shared.gateway.hear_work_details(now, node, details);
-                }
-            }
-            Frame::CacheUse(mut cache) => {
-                let sessions = crate::queue::Reports::take_from(&mut cache);
-                let losses = std::mem::take(&mut cache.losses);
-                if cache.shared_capacity_blocks > 0 {
-                    self.shared.gateway.routing.stored.lock().hear(&sessions.running);
-                }
-                let wants_successors = cache.drain.is_some_and(|drain| drain.pending_prefixes > 0);
-                nodes.reported_cache(name, self.id, cache);
-                if let Some((node, epoch)) = self.member() {
-                    if wants_successors {
-                        self.send(Frame::Successors(self.shared.gateway.successors(now, node)));
-                    }
-                    self.shared.gateway.hear_sessions(now, node, sessions);
-                    self.outputs.push_back(LinkOutput::Losses((node, epoch), losses));
-                }
-            }
-            Frame::Tiers(tiers) => nodes.reported_tiers(name, self.id, tiers),
             other => self.on_statement(now, other),
         }
+    }
+
+    fn on_node_report(&mut self, now: Instant, mut report: Box<NodeReport>) {
+        let (node, epoch) = (report.node, report.epoch);
+        if !self.speaks_for_itself(node) {
+            return;
+        }
+        self.ask_for_cache_use(node);
+
+        // The table of nodes keeps how the node stands. What has happened since its last report goes to those whom it concerns.
+        let gateway = &self.shared.gateway;
+        let news = News::take_from(&mut report);
+        let arrived = std::mem::take(&mut report.arrived);
+        gateway.routing.reported_prompts.lock().hear(now, node, news.turns.iter().map(|turn| &turn.report));
+        if let Some(cache) = &mut report.cache {
+            if cache.shared_capacity_blocks > 0 {
+                gateway.routing.stored.lock().hear(news.turns.iter().map(|turn| &turn.report));
+            }
+            if cache.drain.is_some_and(|drain| drain.pending_prefixes > 0) {
+                self.send(Frame::Successors(gateway.successors(now, node)));
+            }
+            self.outputs.push_back(LinkOutput::Losses((node, epoch), std::mem::take(&mut cache.losses)));
+        }
+
+        // Between these two calls an attempt counts twice. In the other order, a placement could miss it.
+        gateway.nodes.reported(now, &self.who.name, self.id, report);
+        gateway.registry.note_reported(node, &arrived);
+        gateway.hear_news(now, node, news);
     }
 
     /// How the node sends KV to the node of this name, as request records say it.
@@ -282,17 +273,10 @@ impl NodeLink {
         }
     }
 
-    /// The first report also asks the node for its [`Frame::WorkDetails`].
     fn tell_weights(&mut self) {
-        if !self.is_described {
-            return;
-        }
-        let weights = Some(self.shared.gateway.cluster.read().tenant_weights());
-        if weights != self.told.weights {
-            let report = QueueReport { weights: weights.clone(), ..QueueReport::default() };
-            if self.send(Frame::QueueReport(report)) {
-                self.told.weights = weights;
-            }
+        let weights = self.shared.gateway.cluster.read().tenant_weights();
+        if self.told.weights.as_ref() != Some(&weights) && self.send(Frame::TenantWeights(weights.clone())) {
+            self.told.weights = Some(weights);
         }
     }
 
@@ -380,6 +364,7 @@ impl NodeLink {
         {
             self.told.tenants = self.send(Frame::Tenants(owners));
         }
+        self.tell_weights();
         self.told.policy = self.send_policy(node, epoch, self.told.policy).or(self.told.policy);
         self.send_adapter_list(now, node, epoch);
         if self.is_described && !self.told.is_wanted && self.shared.gateway.is_wanted(node, epoch) {

@@ -10,6 +10,7 @@ use millrace_types::ids::{AttemptId, NodeId, RequestId};
 use millrace_types::message::{Frame, Trial};
 use tracing::warn;
 
+use crate::dispatcher::Verdict;
 use crate::gateway::Gateway;
 use crate::place::{NotPlaced, Placement};
 use crate::request::{Action, RequestState, Running};
@@ -31,7 +32,7 @@ const QUEUED_INTERVALS_MAX: usize = 80;
 pub enum RequestInput {
     /// A node's event, from [`LinkOutput::Event`](super::LinkOutput::Event).
     Event(NodeId, NodeEvent),
-    /// The deadline has passed, a node's link came or went, or the gateway's queue has named the request.
+    /// The deadline has passed, a node's link came or went, or the dispatcher has a verdict for the request.
     Tick,
     /// The driver has dropped events, because the nodes sent them faster than it could pass them on.
     Overrun,
@@ -124,7 +125,7 @@ impl Request {
         gateway.registry.open(id)?;
         let mut request = Self { gateway, state, is_decoding: false, next_check: now + CHECK_INTERVAL, outputs: VecDeque::new() };
         observer.submitted(now, &request.state);
-        let placed = if request.gateway.may_place(now, &mut request.state) { request.place(now, observer) } else { Ok(()) };
+        let placed = if request.gateway.may_place(now, &mut request.state) { request.place(now, None, observer) } else { Ok(()) };
         request.gateway.admit(now, &mut request.state, placed).inspect_err(|_| request.gateway.close(now, id))?;
         request.act(now, observer);
         Ok(request)
@@ -156,6 +157,7 @@ impl Request {
         if self.state.running().is_some() && now >= self.state.deadline() && self.gateway.is_recovering(now) {
             self.state.restart_timeout(now);
         }
+        self.follow_verdict(now, observer);
         self.change(now, Cause::Timeout, observer, |_, state| state.on_time(now));
         self.act(now, observer);
 
@@ -178,7 +180,7 @@ impl Request {
         self.state.ended() && self.state.awaited_report().is_none()
     }
 
-    /// Removes it from the registry and the queue, which may release another request.
+    /// Removes it from the registry and the dispatcher.
     pub fn close(&self, now: Instant) {
         self.gateway.close(now, self.state.id());
     }
@@ -217,21 +219,40 @@ impl Request {
                 Action::Migrate(peer, attempt, step) => {
                     self.gateway.nodes.send_frame(&peer.name, peer.epoch, Frame::Migration(attempt, step));
                 }
-                Action::Place => {
-                    if self.gateway.may_place(now, &mut self.state) && self.gateway.keep_if_servable(now, &mut self.state) {
-                        let placed = self.place(now, observer);
-                        migrate::retried(now, &mut self.state, placed);
-                    }
-                }
+                Action::Place => self.place_again(now, None, observer),
             }
         }
         self.update_registry();
     }
 
-    /// Finds nodes for the next attempt and sends the assignment.
-    fn place(&mut self, now: Instant, observer: &mut impl Observer) -> Result<(), NotPlaced> {
-        let avoided = observer.avoided(&self.state);
-        let mut routed = self.gateway.route(now, &mut self.state, &avoided);
+    /// Leaves the queue if the dispatcher has a verdict.
+    fn follow_verdict(&mut self, now: Instant, observer: &mut impl Observer) {
+        if self.state.is_queued()
+            && let Some(verdict) = self.gateway.take_verdict(now, self.state.id())
+        {
+            self.state.leave_queue(now);
+            let verdict = Some(verdict).filter(|verdict| self.gateway.still_holds(now, verdict));
+            self.place_again(now, verdict, observer);
+        }
+    }
+
+    /// Time has passed since the request was validated, so it may have been quarantined or lost its nodes.
+    fn place_again(&mut self, now: Instant, verdict: Option<Verdict>, observer: &mut impl Observer) {
+        if self.gateway.may_place(now, &mut self.state) && self.gateway.keep_if_servable(now, &mut self.state) {
+            let placed = self.place(now, verdict, observer);
+            migrate::retried(now, &mut self.state, placed);
+        }
+    }
+
+    /// Follows a verdict, or else submits the next attempt. Sends the assignment if there is a place.
+    fn place(&mut self, now: Instant, verdict: Option<Verdict>, observer: &mut impl Observer) -> Result<(), NotPlaced> {
+        let mut routed = match verdict {
+            Some(verdict) => self.gateway.follow(now, &mut self.state, verdict),
+            None => {
+                let avoided = observer.avoided(&self.state);
+                self.gateway.route(now, &mut self.state, &avoided)
+            }
+        };
         if let Ok(placement) = &routed {
             observer.check_limits(&self.state, placement).map_err(NotPlaced::OverLimit)?;
         }
@@ -269,7 +290,7 @@ impl Request {
 
     /// Notes what the queue has charged for the output so far.
     fn note_price(&mut self) {
-        self.state.engine_us = self.gateway.routing.queues.engine_us(self.state.id(), self.state.delivered());
+        self.state.engine_us = self.gateway.charged_us(self.state.id(), self.state.delivered());
     }
 
     /// Tells the registry which nodes the request occupies, for the placement of others.
@@ -278,7 +299,8 @@ impl Request {
         let was_decoding = std::mem::replace(&mut self.is_decoding, running.is_some_and(Running::handed_over));
         if self.is_decoding && !was_decoding {
             registry.decoding(self.state.id());
-        } else if running.is_none() && !self.state.ended() {
+        } else if running.is_none() && !self.state.ended() && !self.state.is_queued() {
+            // The dispatcher may place a queued request at any time, and tells the registry itself.
             registry.waits(self.state.id());
         }
     }

@@ -59,6 +59,9 @@ pub struct Stepped {
 impl Stepped {
     /// A replica without links.
     pub fn new(now: Instant, gateway: &Gateway, setup: DutiesSetup) -> Self {
+        let woken = Arc::new(Mutex::new(VecDeque::new()));
+        let waker = woken.clone();
+        gateway.wake_with(move |id| waker.lock().push_back(id));
         Self {
             shared: NodeLinks::new(gateway.clone(), setup.new_tenant_key),
             links: BTreeMap::new(),
@@ -66,15 +69,9 @@ impl Stepped {
             duties: Duties::new(now, gateway.clone(), setup),
             reports: CacheReports::new(gateway.cluster.clone()),
             sent: Arc::default(),
-            woken: Arc::default(),
+            woken,
             outputs: VecDeque::new(),
         }
-    }
-
-    /// The argument for [`Gateway::enable_queue`]. [`Self::poll_woken`] then gives the requests whose turn has come.
-    pub fn waker(&self) -> impl Fn(RequestId) + Send + Sync + 'static {
-        let woken = self.woken.clone();
-        move |id| woken.lock().push_back(id)
     }
 
     /// A node has connected; see [`NodeLinks::accept`].
@@ -152,7 +149,7 @@ impl Stepped {
         self.sent.lock().pop_front()
     }
 
-    /// The next request that the gateway's queue has released. It needs a tick.
+    /// The next request for which the dispatcher has a verdict. It needs a tick.
     pub fn poll_woken(&self) -> Option<RequestId> {
         self.woken.lock().pop_front()
     }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use millrace_cluster::cluster::{ClusterVersion, Entry, Eviction, ReplicaInfo};
 use millrace_types::ids::{Epoch, NodeId, ReplicaId};
 use millrace_types::layout::{KvDtype, KvLayout, KvParts};
-use millrace_types::message::{Delta, Evict, Frame, Hello, Join, LinkPurpose, Load, ModelIdentity, Role};
+use millrace_types::message::{Delta, Evict, Frame, Hello, Join, LinkPurpose, Load, ModelIdentity, NodeReport, Role};
 use parking_lot::Mutex;
 
 use super::*;
@@ -147,7 +147,8 @@ fn joins_are_bounded_for_each_link_and_for_the_replica() {
 fn a_node_that_speaks_for_another_loses_its_link() {
     let replica = Replica::new();
     let ((mut link, ..), (_other, node, epoch)) = (replica.joined("d"), replica.joined("other"));
-    for message in [Frame::Heartbeat { node, epoch, load: Load::default() }, Frame::Leave { node, epoch }] {
+    for message in [Frame::NodeReport(NodeReport::new((node, epoch), Role::Decode, Load::default())), Frame::Leave { node, epoch }]
+    {
         link.feed(replica.now, LinkInput::Frame(message));
         assert!(matches!((link.poll_output(), link.poll_output()), (Some(LinkOutput::Close(_)), None)));
     }

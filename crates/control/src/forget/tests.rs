@@ -2,7 +2,7 @@
 
 use millrace_cluster::cluster::Answer;
 use millrace_types::layout::{KvDtype, KvLayout, KvParts};
-use millrace_types::message::{Join, Load, ModelIdentity, Role};
+use millrace_types::message::{Join, Load, ModelIdentity, NodeReport, Role};
 
 use super::*;
 use crate::nodes::LinkId;
@@ -49,7 +49,9 @@ impl World {
 
     fn heartbeats(&mut self) {
         self.now += Duration::from_millis(10);
-        self.running.iter().for_each(|(name, link, who)| self.leader.nodes.heartbeat(self.now, name, *link, *who, Load::default()));
+        self.running.iter().for_each(|(name, link, who)| {
+            self.leader.nodes.reported(self.now, name, *link, NodeReport::new(*who, Role::Decode, Load::default()))
+        });
     }
 
     fn kill(&mut self, name: &str) -> (NodeId, Epoch) {

@@ -4,7 +4,7 @@ use millrace_cluster::cluster::{Answer, Command, Entry, NodeState};
 use millrace_types::identity::TenantKey;
 use millrace_types::ids::{NodeId, ReplicaId, RequestId};
 use millrace_types::layout::{KvDtype, KvLayout, KvParts};
-use millrace_types::message::{Frame, Join, Load, Role, StoreLoad, TierLoad};
+use millrace_types::message::{Frame, Join, Load, NodeReport, Role, StoreLoad, TierLoad};
 
 use super::*;
 use crate::decisions::Decisions;
@@ -63,7 +63,12 @@ impl Replica {
     /// A node that joined through another replica and is heard here.
     fn member(&self, name: &str, model: ModelIdentity, config: u8) -> NodeId {
         let Answer::Joined { node, epoch } = self.apply(&Command::Join(joining(name, model))) else { panic!("{name} is refused") };
-        self.gateway.nodes.heartbeat(self.now, name, self.link(name, config), (node, epoch), Load::default());
+        self.gateway.nodes.reported(
+            self.now,
+            name,
+            self.link(name, config),
+            NodeReport::new((node, epoch), Role::Decode, Load::default()),
+        );
         node
     }
 
@@ -221,7 +226,12 @@ fn a_node_takes_work_once_its_pool_is_known_and_a_late_heartbeat_does_not_hide_t
     let link = replica.link("a", CONFIG);
     gateway.nodes.joined("a", link, (node, epoch));
     assert_eq!((gateway.can_serve(now), gateway.pool_tokens_max(now, served)), (false, None));
-    gateway.nodes.heartbeat(now, "a", link, (node, epoch), Load { total_blocks: 8, ..Load::default() });
+    gateway.nodes.reported(
+        now,
+        "a",
+        link,
+        NodeReport::new((node, epoch), Role::Decode, Load { total_blocks: 8, ..Load::default() }),
+    );
     let tokens = Some(8 * usize::from(model("m", 1).layout.block_tokens));
     assert_eq!((gateway.can_serve(now), gateway.pool_tokens_max(now, served)), (true, tokens));
     let later = now + 2 * crate::nodes::FRESH;
@@ -237,17 +247,16 @@ fn history_on_shared_storage_counts_for_slo_admission() {
     tiers.shared = Some(shared);
     // A prompt waits for 300 ms, and takes 400 ms more if it is not cached.
     let load = Load { prefill_ns_per_token: 1_000_000, queued_tokens: 300, free_blocks: 64, total_blocks: 64, ..Load::default() };
-    replica.gateway.nodes.heartbeat(replica.now, "a", link, (node, epoch), load);
-    replica.gateway.nodes.reported_tiers("a", link, tiers);
-    let place = |token: u32, ttft_ms: Option<u64>| {
+    let mut report = NodeReport::new((node, epoch), Role::Decode, load);
+    report.tiers = tiers;
+    replica.gateway.nodes.reported(replica.now, "a", link, report);
+    let starts = |number: u128, token: u32, ttft_ms: Option<u64>| {
         let ttft_max = ttft_ms.map(std::time::Duration::from_millis);
         let spec = RequestSpec { tokens: vec![token; 401], ttft_max, ..spec() };
-        let mut request = RequestState::new(replica.now, RequestId(1), spec);
-        replica.bind("m", None).unwrap().route(replica.now, &mut request, &[]).map(drop).map_err(|error| format!("{error:?}"))
+        let mut request = RequestState::new(replica.now, RequestId(number), spec);
+        replica.bind("m", None).unwrap().route(replica.now, &mut request, &[]).is_ok()
     };
-    place(7, None).unwrap();
-    assert!(place(8, Some(600)).unwrap_err().contains("Overloaded"));
-    place(7, Some(600)).unwrap();
+    assert!(starts(1, 7, None) && starts(2, 7, Some(600)) && !starts(3, 8, Some(600)));
 }
 
 #[test]

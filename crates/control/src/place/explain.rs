@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use crate::route::Candidate;
@@ -10,7 +9,7 @@ use millrace_cluster::cluster::{Node, NodeState};
 use millrace_types::ids::{NodeId, RequestId, TokenId};
 
 use super::filters::{Filter, Shortlist, Subject};
-use super::{NotPlaced, Preview};
+use super::{Applicant, NotPlaced, Preview, Terms};
 use crate::gateway::Gateway;
 use crate::history::Holding;
 use crate::request::RequestState;
@@ -50,13 +49,12 @@ impl Gateway {
         let names = self.block_hashes(key, &spec, &spec.tokens);
         let hot = self.routing.hot(now, &names, false);
         let prompt_tokens = spec.tokens.len();
-        let ask = self.ask(prompt_tokens, spec.sampling.max_new, &hot);
-        let request = RequestState::new(now, RequestId(0), spec);
+        let applicant = Applicant::new(now, self, &RequestState::new(now, RequestId(0), spec), key, names);
         let cluster = self.cluster.read();
-        let subject = Subject { now, cluster: &cluster, request: &request, names: &names, ask };
+        let subject =
+            Subject { now, cluster: &cluster, request: &applicant, names: &applicant.hashes, ask: self.ask(&applicant, &hot) };
         let mut list = self.shortlist(&subject);
-        let turn = self.served.turns.load(Ordering::Relaxed);
-        let route = self.best_route(&subject, &mut list, turn).map(|best| best.route);
+        let route = self.best_route(&subject, &mut list, Terms::default()).map(|best| best.route);
         let cached = |holding: &Holding| CachedAt {
             node: holding.node,
             name: cluster.node(holding.node).map(|node| node.name.clone()).unwrap_or_default(),

@@ -17,18 +17,18 @@ use millrace_types::ids::{BlockHash, NodeId};
 use millrace_types::message::Role;
 
 pub use self::reasons::Filter;
+use super::Applicant;
 use super::samples::SAMPLES_PER_COPY;
 use crate::gateway::Gateway;
 use crate::history::Holding;
 use crate::reads;
-use crate::request::RequestState;
 
 /// One attempt of a request, and the state that it is placed in.
 #[derive(Clone, Copy)]
 pub(crate) struct Subject<'a> {
     pub now: Instant,
     pub cluster: &'a Cluster,
-    pub request: &'a RequestState,
+    pub request: &'a Applicant,
     /// The hashes of the attempt's full blocks.
     pub names: &'a [BlockHash],
     pub ask: Ask<'a>,
@@ -96,7 +96,7 @@ impl Gateway {
         let (nodes, split) = self.candidates(now, cluster, names);
         let mut holdings: Vec<Holding> = nodes.iter().map(Holding::of).collect();
         for holding in &mut holdings {
-            holding.avoided_for = request.lost_contact(holding.node);
+            holding.avoided_for = request.lost_contacts.get(&holding.node).copied();
         }
         let mut list = Shortlist {
             nodes,
@@ -113,12 +113,9 @@ impl Gateway {
         self.find_samples(subject, &mut list);
         filter_other_choices(subject, &mut list);
         reads::find_memory_blocks(cluster, &mut list.nodes, names);
-        if let Some(holder) = request.holder() {
+        if let Some(holder) = request.holder {
             self.filter_migration(subject, holder, &mut list);
-        } else if request.deaths.needs_one_node()
-            || self.keep_on_holder(subject, &mut list.nodes)
-            || request.must_stay_on_one_node()
-        {
+        } else if request.is_on_trial || self.keep_on_holder(subject, &mut list.nodes) || request.must_stay_on_one_node {
             list.policy = Policy::Whole;
         } else if list.policy == Policy::Auto {
             list.disable_with(Filter::SharedCores, |nodes| self.share_cores(now, cluster, nodes, &ask));
@@ -129,22 +126,22 @@ impl Gateway {
     /// A data-parallel group ends with any of its ranks. On another of them, the request would be blamed for a second death.
     /// A trial that can convict it runs on a group's first rank, which tries one suspect at a time.
     fn filter_suspect(&self, Subject { cluster, request, .. }: &Subject, list: &mut Shortlist) {
-        if request.deaths.needs_one_node() {
+        if request.is_on_trial {
             let place = |node: &Candidate| {
                 let listed = cluster.node(node.view.node)?;
                 self.nodes.data_parallel(&listed.name, listed.epoch)
             };
             list.disable(Filter::TrialRank, |node| node.group.is_some() && place(node).is_some_and(|place| place.rank != 0));
         }
-        for death in &request.deaths.list {
-            if let Some(lost) = self.nodes.data_parallel(&death.node.name, death.node.epoch) {
+        for dead in &request.dead_nodes {
+            if let Some(lost) = self.nodes.data_parallel(&dead.name, dead.epoch) {
                 list.disable(Filter::LostGroup, |node| node.group == Some(lost.group));
             }
         }
     }
 
     fn filter_capabilities(&self, Subject { cluster, request, .. }: &Subject, list: &mut Shortlist) {
-        let fit = self.fit(cluster, request);
+        let fit = self.fit(cluster, &request.spec, request.delivered);
         list.context_max = fit.context_max;
         if !fit.unfit.is_empty() {
             list.remove_by(|node| fit.unfit.get(&node.view.node).map(|lack| lack.filter()));
@@ -166,7 +163,7 @@ impl Gateway {
         if !has_split {
             list.policy = Policy::Split;
         }
-        match request.moving.target {
+        match request.target {
             Some(target) => list.disable(Filter::MigrationTarget, |node| ![holder, target].contains(&node.view.node)),
             None => self.filter_free_capacity(subject, holder, list),
         }
@@ -174,7 +171,7 @@ impl Gateway {
 
     /// Disables the nodes on which a sequence that moves would have to wait, unless it would on all.
     fn filter_free_capacity(&self, Subject { now, cluster, request, .. }: &Subject, holder: NodeId, list: &mut Shortlist) {
-        let has_room = |listed: &Node| self.may_decode(listed) && self.has_room(*now, listed, request.context_tokens());
+        let has_room = |listed: &Node| self.may_decode(listed) && self.has_room(*now, listed, request.context_tokens() as usize);
         let usable = list.nodes.iter().filter(|node| node.view.usable).map(|node| node.view.node);
         let free: Vec<NodeId> = usable.filter(|id| *id != holder && cluster.node(*id).is_some_and(has_room)).collect();
         if !free.is_empty() {
@@ -186,11 +183,11 @@ impl Gateway {
 /// Keeps each run of [`SAMPLES_PER_COPY`] choices on the nodes of its first, if those are usable. A charge would not hold a short
 /// prompt there, or any under a baseline policy, and a prompt that crashes its node would then end one for each choice.
 fn filter_other_choices(Subject { request, .. }: &Subject, list: &mut Shortlist) {
-    let beside = &request.spec().beside;
-    let sample = request.spec().sample;
+    let beside = &request.spec.beside;
+    let sample = request.spec.sample;
     let begins_run = sample > 0 && sample.is_multiple_of(SAMPLES_PER_COPY);
     let is_usable = |id: &NodeId| list.nodes.iter().any(|node| node.view.node == *id && node.view.usable);
-    if begins_run || !request.is_new() || beside.is_empty() || !beside.iter().all(is_usable) {
+    if begins_run || !request.is_new || beside.is_empty() || !beside.iter().all(is_usable) {
         return;
     }
 

@@ -13,8 +13,8 @@ use millrace_cluster::cluster::{Cluster, Node};
 use millrace_types::ids::{BlockHash, NodeId};
 use millrace_types::message::{Load, Role};
 
-use super::Route;
 use super::filters::Subject;
+use super::{Applicant, Route};
 use crate::gateway::Gateway;
 use crate::outage::RETURN_WAIT;
 use crate::request::RequestState;
@@ -27,7 +27,7 @@ const WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// A holder that is worth waiting for.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct AbsentHolder {
+pub(crate) struct AbsentHolder {
     pub node: NodeId,
     pub patience: Duration,
 }
@@ -36,9 +36,7 @@ impl Gateway {
     /// The absent node with the longest prefix, if `route` would have to compute much of that. O(nodes).
     pub(super) fn absent_holder(&self, subject: &Subject, nodes: &[Candidate], route: &Route) -> Option<AbsentHolder> {
         let Subject { now, cluster, request, .. } = *subject;
-        if !request.may_await_holder() {
-            return None;
-        }
+        let waited = request.holder_wait?;
         let is_absent = |id: NodeId| cluster.node(id).is_some_and(|node| self.is_absent(now, node));
         // A fetch from a node that has only just fallen silent is still planned.
         let is_doubtful = |id: NodeId| is_absent(id) && !self.routing.pairs.is_heard_elsewhere(now, id);
@@ -52,7 +50,7 @@ impl Gateway {
         }
         let recompute = self.compute_time(&speed, reused..holder.prefix_blocks);
         let patience = recompute.min(WAIT_MAX);
-        (recompute >= RECOMPUTE_MIN && request.holder_wait(now) < patience).then_some(AbsentHolder { node: holder.node, patience })
+        (recompute >= RECOMPUTE_MIN && waited < patience).then_some(AbsentHolder { node: holder.node, patience })
     }
 
     /// The node that had the history before an outage, if nodes have disks and `route` would have to compute much of it.
@@ -68,7 +66,7 @@ impl Gateway {
         let is_only_copy = tiers.any(|tiers| tiers.load.disk.is_some() && tiers.load.shared.is_none());
         let missing = route.decision.prefill_cached_blocks.min(prefix.blocks)..prefix.blocks;
         let is_long = self.compute_time(&route.decision.prefill_speed, missing) >= RECOMPUTE_MIN;
-        let may_wait = request.may_await_holder() && request.holder_wait(now) < RETURN_WAIT && !planted(Bug::RestartNotAwaited);
+        let may_wait = request.holder_wait.is_some_and(|waited| waited < RETURN_WAIT) && !planted(Bug::RestartNotAwaited);
         (is_only_copy && is_long && may_wait).then_some(AbsentHolder { node: prefix.node, patience: RETURN_WAIT })
     }
 
@@ -94,7 +92,9 @@ impl Gateway {
         }
         let cluster = self.cluster.read();
         for prefix in cluster.holders().prefixes(names) {
-            if request.lost_contact(prefix.node).is_some() && self.is_worth_returning(now, &cluster, prefix.node, prefix.blocks) {
+            if request.lost_contacts().contains_key(&prefix.node)
+                && self.is_worth_returning(now, &cluster, prefix.node, prefix.blocks)
+            {
                 request.stop_avoiding(prefix.node);
             }
         }
@@ -111,14 +111,14 @@ impl Gateway {
     /// Trying further pairs would use up its attempts. A prefill node keeps the sequence only after a second failure.
     pub(super) fn keep_on_holder(&self, subject: &Subject, nodes: &mut [Candidate]) -> bool {
         let Subject { now, cluster, request, ask, .. } = *subject;
-        if request.peer_failures() == 0 {
+        if request.peer_failures == 0 {
             return false;
         }
         let Some(longest) = nodes.iter().map(|node| node.view).max_by_key(|view| view.prefix_blocks) else { return false };
         let Some(speed) = cluster.node(longest.node).and_then(|node| self.known_speed(now, cluster, node)) else { return false };
         let lacks_much = |blocks: u32| self.compute_time(&speed, blocks..longest.prefix_blocks) >= RECOMPUTE_MIN;
         let keeps = |Candidate { view, .. }: &Candidate| {
-            let may_decode = view.role == Role::Decode || request.peer_failures() > 1;
+            let may_decode = view.role == Role::Decode || request.peer_failures > 1;
             let fits = view.load.total_blocks as usize >= self.blocks(ask.tokens as usize);
             view.usable && may_decode && fits && !ask.exclude.contains(&view.node) && !lacks_much(view.prefix_blocks)
         };
@@ -138,9 +138,9 @@ impl Gateway {
     }
 
     /// Whether the prefill node should give the request back if its fetch fails, so that the holder or another node takes it.
-    pub(super) fn wants_return(&self, request: &RequestState, nodes: &[Candidate], route: &Route) -> bool {
+    pub(super) fn wants_return(&self, request: &Applicant, nodes: &[Candidate], route: &Route) -> bool {
         let has_other_node = nodes.iter().any(|node| node.view.usable && node.view.node != route.decision.prefill);
-        let Some(reach) = route.reads.reach.filter(|_| has_other_node && request.may_be_returned()) else { return false };
+        let Some(reach) = route.reads.reach.filter(|_| has_other_node && request.may_be_returned) else { return false };
         let own = reach.memory_blocks + reach.disk_blocks;
         self.compute_time(&route.decision.prefill_speed, own..own + reach.peer_blocks) >= RECOMPUTE_MIN
     }

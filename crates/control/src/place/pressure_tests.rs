@@ -14,12 +14,6 @@ use crate::stall::TICK_INTERVAL;
 const SECOND: Duration = Duration::from_secs(1);
 
 impl World {
-    fn with_queue() -> Self {
-        let world = Self::new();
-        world.gateway.enable_queue(|_| {});
-        world
-    }
-
     /// A request with a prompt of its own.
     fn submit_new(&self, number: u32) -> Result<Request, SubmitError> {
         let mut spec = self.spec.clone();
@@ -42,7 +36,7 @@ impl World {
 
 #[test]
 fn a_queue_waits_while_its_nodes_hold_leases() {
-    let mut world = World::with_queue();
+    let mut world = World::new();
     let mut requests: Vec<Request> = (0..200).map(|number| world.submit_new(number).unwrap()).collect();
     requests.retain(|request| request.state().is_queued());
     assert!(requests.len() > 10);
@@ -59,7 +53,7 @@ fn a_queue_waits_while_its_nodes_hold_leases() {
 
 #[test]
 fn a_gateway_that_stalled_gives_no_attempt_up_before_it_has_recovered() {
-    let mut world = World::with_queue();
+    let mut world = World::new();
     let mut requests = [world.submit_new(0).unwrap()];
     world.wake(TICK_INTERVAL, &mut requests);
     world.wake(3600 * SECOND, &mut requests);
@@ -74,7 +68,7 @@ fn a_gateway_that_stalled_gives_no_attempt_up_before_it_has_recovered() {
 
 #[test]
 fn a_request_outlasts_many_lost_connections_to_a_node_that_lives() {
-    let mut world = World::with_queue();
+    let mut world = World::new();
     world.leave(world.slow);
     let mut requests = [world.submit_new(0).unwrap()];
     for attempt in 1..20 {
@@ -91,7 +85,7 @@ fn a_request_outlasts_many_lost_connections_to_a_node_that_lives() {
 
 #[test]
 fn one_model_leaves_places_to_another() {
-    let mut world = World::with_queue();
+    let mut world = World::new();
     let index = world.gateway.cluster.read().applied() + 1;
     world.gateway.cluster.write().apply_entry(index, &Entry::RaiseVersion { to: 3 });
     let other = message::ModelIdentity { name: "other".into(), weights: [9; 32], ..world.gateway.model.clone() };
@@ -119,7 +113,7 @@ fn a_sample_joins_the_node_that_reports_its_prompt_for_another_gateway() {
 
     for (idle_us, node) in [(None, "slow"), (Some(0), "fast")] {
         let report = SessionReport::new(Default::default(), turn.clone(), idle_us);
-        world.gateway.routing.reported_prompts.lock().hear(world.now, world.slow.who.0, &[report]);
+        world.gateway.routing.reported_prompts.lock().hear(world.now, world.slow.who.0, [&report].into_iter());
         let request = world.submit_new(0).unwrap();
         assert_eq!(request.state().running().unwrap().prefill.name, node);
         request.close(world.now);

@@ -38,7 +38,7 @@ struct Reported {
 }
 
 impl ReportedPrompts {
-    pub(crate) fn hear(&mut self, now: Instant, node: NodeId, reports: &[SessionReport]) {
+    pub(crate) fn hear<'a>(&mut self, now: Instant, node: NodeId, reports: impl Iterator<Item = &'a SessionReport>) {
         if self.next_sweep.is_none_or(|next| now >= next) {
             self.next_sweep = Some(now + REPORT_LIFETIME);
             self.by_hash.retain(|_, reported| now < reported.expires);
@@ -72,7 +72,7 @@ pub(super) fn prompt_hash(spec: &RequestSpec, hashes: &[BlockHash]) -> Option<Bl
 pub(super) fn charge_copies(goal: &mut Goal, nodes: &[Candidate], ask: &Ask) {
     let queued_tokens = |view: &NodeView| {
         let is_computed = view.prefix_blocks >= ask.tokens / ask.block_tokens;
-        if is_computed { 0 } else { view.load.queued_tokens.saturating_add(view.inflight_tokens) }
+        if is_computed { 0 } else { view.load.queued_tokens }
     };
     let holders = nodes.iter().filter(|node| node.has_prompt && node.view.usable);
     let queued = holders.map(|node| queued_tokens(&node.view)).min().unwrap_or(0);
@@ -85,8 +85,8 @@ pub(super) fn charge_copies(goal: &mut Goal, nodes: &[Candidate], ask: &Ask) {
 impl Gateway {
     /// Marks the nodes that have or receive the prompt of a new request for another sample. O(requests).
     pub(super) fn find_samples(&self, subject: &Subject, list: &mut Shortlist) {
-        let spec = subject.request.spec();
-        let Some(hash) = prompt_hash(spec, subject.names).filter(|_| subject.request.next_attempt().attempt == 0) else { return };
+        let spec = &*subject.request.spec;
+        let Some(hash) = prompt_hash(spec, subject.names).filter(|_| subject.request.attempt.attempt == 0) else { return };
 
         let nodes = &mut list.nodes;
         let own = self.registry.nodes_of_prompt(hash);

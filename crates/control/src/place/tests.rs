@@ -2,8 +2,7 @@
 
 use std::sync::Barrier;
 
-use millrace_types::ids::RequestId;
-use millrace_types::message::{Role, RoleReport, Work};
+use millrace_types::ids::{AttemptId, RequestId};
 
 use super::world::{Member, World, adapter, load};
 use super::*;
@@ -14,17 +13,18 @@ impl World {
     fn with_rows() -> Self {
         let world = Self::new();
         for node in [world.fast, world.slow] {
-            world.gateway.nodes.reported_role(node.name, node.link, RoleReport::new(Role::Decode, ROWS));
-            world.report(node, 0);
+            world.report_rows(node, 0, 0);
         }
         world
     }
 
-    /// A heartbeat and a work report from a node that has no step model and has computed no prompt yet.
-    fn report(&self, node: Member, sequences: u32) {
-        let work = Work { sequences, ..Work::default() };
-        self.heartbeat(node, load(if node.name == "fast" { 10_000 } else { 1_000_000 }, 1000));
-        self.gateway.nodes.reported_work(self.now, node.name, node.link, work);
+    /// The report of a node that has no step model, and at which the first `arrived` requests have arrived.
+    fn report_rows(&self, node: Member, sequences: u32, arrived: u32) {
+        self.report(node, load(if node.name == "fast" { 10_000 } else { 1_000_000 }, 1000), |report| {
+            report.role.sequences_max = ROWS;
+            report.work.sequences = sequences;
+            report.arrived.extend((0..arrived).map(|number| AttemptId { request: RequestId(number.into()), attempt: 0 }));
+        });
     }
 
     /// The name of the node that decodes the request.
@@ -33,7 +33,9 @@ impl World {
         let mut spec = self.spec.clone();
         spec.tokens[0] = number;
         self.gateway.registry.open(id).unwrap();
-        let placement = self.gateway.route(self.now, &mut RequestState::new(self.now, id, spec), &[]).unwrap();
+        let Ok(placement) = self.gateway.route(self.now, &mut RequestState::new(self.now, id, spec), &[]) else {
+            return "none yet".into();
+        };
         placement.assignment.ticket.decode.unwrap_or(placement.prefill).name
     }
 
@@ -48,7 +50,7 @@ impl World {
 #[test]
 fn prompts_of_other_gateways_take_rows_on_a_node_without_a_step_model() {
     let world = World::with_rows();
-    world.report(world.fast, ROWS);
+    world.report_rows(world.fast, ROWS, 0);
     assert_eq!(world.place(0), "slow");
 }
 
@@ -56,9 +58,9 @@ fn prompts_of_other_gateways_take_rows_on_a_node_without_a_step_model() {
 fn a_report_that_crossed_the_assignments_frees_no_row() {
     let mut world = World::with_rows();
     world.fill_fast_node();
-    world.report(world.fast, 1);
+    world.report_rows(world.fast, 1, 1);
     assert_eq!(world.place(ROWS), "slow");
-    world.gateway.close(world.now, RequestId(0));
+    world.gateway.close(world.now, RequestId(1));
     assert_eq!(world.place(ROWS + 1), "fast");
 }
 
@@ -68,7 +70,7 @@ fn requests_that_wait_for_an_adapter_take_no_rows() {
     world.spec.options.adapter = Some(adapter());
     world.describe(world.fast, |_, _| {});
     world.fill_fast_node();
-    world.report(world.fast, 0);
+    world.report_rows(world.fast, 0, ROWS);
     world.spec.options.adapter = None;
     assert_eq!(world.place(ROWS), "fast");
 }

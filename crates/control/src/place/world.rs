@@ -7,19 +7,20 @@ use millrace_cluster::cluster::{Answer, Command, Entry, NodeState};
 use millrace_types::identity::TenantKey;
 use millrace_types::ids::{Epoch, NodeId, ReplicaId};
 use millrace_types::layout::{KvDtype, KvLayout, KvParts};
-use millrace_types::message::{Adapter, AdapterDigest, Capabilities, Join, Load, ModelIdentity, NodeDetails, Role};
+use millrace_types::message::{Adapter, AdapterDigest, Capabilities, Join, Load, ModelIdentity, NodeDetails, NodeReport, Role};
 
 use crate::decisions::Decisions;
+use crate::dispatcher::News;
 use crate::gateway::Gateway;
 use crate::models::Models;
 use crate::nodes::LinkId;
 use crate::routing::Routing;
 use crate::types::{DEFAULT_TENANT, RequestSpec};
 
-pub(super) const PROMPT_TOKENS: u32 = 1100;
+pub(crate) const PROMPT_TOKENS: u32 = 1100;
 
 /// A gateway with two decode nodes. The router prefers `fast`, unless a filter rules it out.
-pub(super) struct World {
+pub(crate) struct World {
     pub now: Instant,
     pub gateway: Gateway,
     pub fast: Member,
@@ -28,23 +29,23 @@ pub(super) struct World {
 }
 
 #[derive(Clone, Copy)]
-pub(super) struct Member {
+pub(crate) struct Member {
     pub name: &'static str,
     pub who: (NodeId, Epoch),
     pub link: LinkId,
 }
 
-pub(super) fn apply(gateway: &Gateway, command: Command) -> Answer {
+pub(crate) fn apply(gateway: &Gateway, command: Command) -> Answer {
     let mut cluster = gateway.cluster.write();
     let index = cluster.applied() + 1;
     cluster.apply_entry(index, &Entry::Command(command))
 }
 
-pub(super) fn load(prefill_ns_per_token: u64, blocks: u32) -> Load {
+pub(crate) fn load(prefill_ns_per_token: u64, blocks: u32) -> Load {
     Load { free_blocks: blocks, total_blocks: blocks, prefill_ns_per_token, ..Load::default() }
 }
 
-pub(super) fn join(gateway: &Gateway, now: Instant, name: &'static str, role: Role) -> Member {
+pub(crate) fn join(gateway: &Gateway, now: Instant, name: &'static str, role: Role) -> Member {
     let model = gateway.model.clone();
     let join = Join { name: name.into(), role, address: "127.0.0.1:9".into(), instance: 1, pid: 1, model, slots: 1000 };
     let Answer::Joined { node, epoch } = apply(gateway, Command::Join(join)) else { panic!("{name} is refused") };
@@ -53,12 +54,12 @@ pub(super) fn join(gateway: &Gateway, now: Instant, name: &'static str, role: Ro
     Member { name, who: (node, epoch), link }
 }
 
-pub(super) fn adapter() -> Adapter {
+pub(crate) fn adapter() -> Adapter {
     Adapter::new("sql".into(), "/adapters/sql".into(), AdapterDigest([3; 32]))
 }
 
 impl World {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let now = Instant::now();
         let layout =
             KvLayout { layers: 2, parts: KvParts::KeysValues, kv_heads: 1, head_dim: 8, block_tokens: 16, dtype: KvDtype::F32 };
@@ -75,17 +76,30 @@ impl World {
         world
     }
 
-    pub(super) fn heartbeat(&self, node: Member, load: Load) {
-        self.gateway.nodes.heartbeat(self.now, node.name, node.link, node.who, load);
-        self.gateway.nodes.answered(self.now, node.name, node.link);
+    pub(crate) fn heartbeat(&self, node: Member, load: Load) {
+        self.report(node, load, |_| {});
     }
 
-    pub(super) fn set_state(&self, node: Member, state: NodeState) {
+    /// The node reports `load`, and what `change` adds.
+    pub(crate) fn report(&self, node: Member, load: Load, change: impl FnOnce(&mut NodeReport)) {
+        let role = self.gateway.cluster.read().node(node.who.0).map_or(Role::Decode, |node| node.role);
+        let mut report = NodeReport::new(node.who, role, load);
+        change(&mut report);
+
+        let news = News::take_from(&mut report);
+        let arrived = std::mem::take(&mut report.arrived);
+        self.gateway.nodes.reported(self.now, node.name, node.link, report);
+        self.gateway.nodes.answered(self.now, node.name, node.link);
+        self.gateway.registry.note_reported(node.who.0, &arrived);
+        self.gateway.hear_news(self.now, node.who.0, news);
+    }
+
+    pub(crate) fn set_state(&self, node: Member, state: NodeState) {
         apply(&self.gateway, Command::SetState { node: node.who.0, state });
     }
 
     /// The node reports that it can serve everything, but for `change`.
-    pub(super) fn describe(&self, node: Member, change: impl FnOnce(&mut NodeDetails, &mut Capabilities)) {
+    pub(crate) fn describe(&self, node: Member, change: impl FnOnce(&mut NodeDetails, &mut Capabilities)) {
         let mut details = NodeDetails::default();
         let mut capabilities = Capabilities { images: true, max_lora_rank: 16, context_tokens: 4096, ..Capabilities::default() };
         change(&mut details, &mut capabilities);

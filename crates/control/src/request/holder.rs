@@ -99,9 +99,9 @@ impl RequestState {
         self.holders.has_waited
     }
 
-    /// Why it avoids a node, if only because a link broke.
-    pub(crate) fn lost_contact(&self, node: NodeId) -> Option<Cause> {
-        self.holders.out_of_contact.get(&node).copied()
+    /// The nodes that it avoids only because a link broke, each with the cause.
+    pub(crate) const fn lost_contacts(&self) -> &BTreeMap<NodeId, Cause> {
+        &self.holders.out_of_contact
     }
 
     pub(crate) const fn peer_failures(&self) -> u16 {

@@ -91,14 +91,6 @@ impl RequestState {
         self.moving.target = Some(target);
     }
 
-    /// Calls `route` as if the request had left the node that decodes it.
-    pub(crate) fn as_if_drained<T>(&mut self, route: impl FnOnce(&Self) -> T) -> T {
-        self.holder = self.decoding().map(|peer| peer.node);
-        let routed = route(self);
-        self.holder = None;
-        routed
-    }
-
     pub(super) fn on_migration(&mut self, now: Instant, (attempt, from): (AttemptId, NodeId), step: &Migration) {
         let is_running = self.running.as_ref().is_some_and(|running| running.id == attempt);
         if !is_running || self.decoding().is_none_or(|peer| peer.node != from) {

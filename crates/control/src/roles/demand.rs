@@ -16,6 +16,8 @@ pub struct Member {
     pub preferred: Role,
     pub report: RoleReport,
     pub load: Load,
+    /// The time that any of its steps takes.
+    pub floor_us: u64,
 }
 
 /// Fully used nodes that each phase needs.
@@ -34,10 +36,6 @@ pub(super) struct Queued {
 }
 
 impl Member {
-    pub const fn new(preferred: Role, report: RoleReport, load: Load) -> Self {
-        Self { preferred, report, load }
-    }
-
     fn prefill(&self) -> f64 {
         let load = &self.load;
         let backlog_s = load.queued_tokens as f64 * load.prefill_ns_per_token as f64 / 1e9;
@@ -45,7 +43,7 @@ impl Member {
     }
 
     fn decode(&self, tpot_slo_us: Option<u64>) -> f64 {
-        let (load, floor_us) = (&self.load, self.report.step.floor_us as f64);
+        let (load, floor_us) = (&self.load, self.floor_us as f64);
         // Every step pays the floor, so only the rest of a step's time is capacity.
         let usable = tpot_slo_us.map_or(1.0 - 1.0 / STEP_FLOORS, |slo_us| (1.0 - floor_us / slo_us as f64).max(0.2));
         let compute = f64::from(self.report.decode_permille.min(1000)) / 1e3 / usable;
@@ -96,7 +94,7 @@ mod tests {
                 let role = if at < prefills { Role::Prefill } else { Role::Decode };
                 let mut report = RoleReport::new(role, 64);
                 (report.prefill_permille, report.decode_permille) = (300, 600);
-                Member::new(role, report, Load::default())
+                Member { preferred: role, report, load: Load::default(), floor_us: 0 }
             };
             let demand = Demand::of(&[0, 1, 2, 3].map(member), None);
             assert_eq!([Role::Prefill, Role::Decode].map(|role| demand.recommended(role)), [2, 5]);

@@ -2,7 +2,7 @@
 
 use millrace_types::message::{CacheUse, Role};
 
-use crate::queue::QueueStats;
+use crate::dispatcher::QueueStats;
 
 /// The share of the working set's limit that recommended pool sizes aim at, in percent. At the limit that asks for a quarter more
 /// nodes, which is well above the 10 % that Kubernetes ignores.
@@ -83,7 +83,7 @@ fn needed_capacity_blocks(queue: &QueueStats) -> u128 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::queue::SessionStats;
+    use crate::dispatcher::SessionStats;
 
     /// The pools of a cluster whose limit is half its capacity.
     #[derive(Clone, Copy)]

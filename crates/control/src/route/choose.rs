@@ -4,14 +4,13 @@
 
 use millrace_types::ids::NodeId;
 use millrace_types::limits::OVERDUE_US;
+use millrace_types::message::Lack;
 use millrace_types::sampling::mix;
-use millrace_types::slo::Slo;
 
 use super::deadline::{Goal, Outlook, with_margin};
 use super::plans::{Plan, Plans};
 use super::policy::Policy;
 use super::predict::{Context, Terms};
-use super::room::Lack;
 use super::{ALTERNATIVES_MAX, Alternative, Candidate, Decision, NoPlace, Query};
 
 /// A baseline policy that ignores costs takes a free node once a request has waited this long beside one.
@@ -60,13 +59,8 @@ impl Query<'_> {
         if plans.is_empty() {
             return Err(NoPlace::TooBig { need_blocks: ask.blocks(ask.max_new.min(2)), largest_blocks });
         }
-        // A prediction from nothing measured refuses nobody, and a baseline policy is compared by its places alone.
-        let is_measured = all.nodes.iter().any(|node| node.candidate.view.load.prefill_ns_per_token > 0);
-        let overload = ask.slo.filter(|_| is_measured && policy == Policy::Auto).and_then(|slo| all.overload(&plans, slo));
         let alone_us = all.nodes.iter().filter(|node| all.may_prefill(node)).map(|node| node.alone_us).min().unwrap_or(0);
-        let is_full = plans.iter().all(|plan| all.nodes[plan.decode].space_lack.is_some());
         let (chosen, decision) = all.decide(plans, alone_us);
-        let decode = &all.nodes[chosen.decode];
         // A node that decodes may have no prompts waiting, but it is not free: a backlog of prompts would stall its sequences.
         let waits_for_prefill = chosen.obstacle.is_some_and(|obstacle| obstacle.lack == Lack::PrefillTime);
         let is_free = |node: &Terms| !waits_for_prefill || node.steps.sequences <= all.nodes[chosen.prefill].steps.sequences;
@@ -74,18 +68,8 @@ impl Query<'_> {
         // The fastest node may not be able to take the request. With no other work, waiting brings no better plan.
         let is_idle = all.nodes.iter().all(|node| node.steps.sequences == 0 && node.queue_us == 0);
         let alone_us = if is_idle { alone_us.max(chosen.cost.ttft_us) } else { alone_us };
-        Ok(Outlook {
-            decision,
-            alone_us,
-            fits: chosen.fits || decode.steps.sequences == 0,
-            never_fits: decode.steps.lone_step_us as f64 > context.period_us,
-            may_wait_for_blocks: chosen.fits_but_for_blocks && !decode.is_overcommitted(),
-            lacks_room: !chosen.is_aggregated() && decode.space_lack.is_some(),
-            is_full,
-            obstacle: chosen.obstacle,
-            has_free_plan,
-            overload,
-        })
+        let blocks = all.nodes[chosen.prefill].needed_blocks;
+        Ok(Outlook { decision, alone_us, blocks, obstacle: chosen.obstacle, has_free_plan })
     }
 }
 
@@ -134,23 +118,5 @@ impl Plans<'_> {
             exclusion_ignored: false,
         };
         (chosen, decision)
-    }
-
-    /// The refusal, if no plan meets the SLO now and one will once running work has ended.
-    fn overload(&self, plans: &[Plan], slo: Slo) -> Option<NoPlace> {
-        if plans.iter().any(|plan| plan.cost.ttft_us <= slo.ttft_us && plan.cost.tpot_us <= slo.tpot_us) {
-            return None;
-        }
-        let retry = |plan @ Plan { cost, .. }: &Plan| {
-            let (from, to, is_slow) = (&self.nodes[plan.prefill], &self.nodes[plan.decode], cost.tpot_us > slo.tpot_us);
-            // On a node without any request, nothing will end and free blocks.
-            let is_empty = plan.is_aggregated() && from.steps.sequences == 0 && from.queue_us == 0;
-            let is_hopeless =
-                from.alone_us + if is_empty { from.wait_us } else { 0 } > slo.ttft_us || is_slow && to.steps.sequences == 0;
-            let retry_us = cost.ttft_us.saturating_sub(slo.ttft_us).max(if is_slow { to.one_ends_us } else { 0 });
-            (!is_hopeless).then_some((retry_us, cost.ttft_us, cost.tpot_us))
-        };
-        let (retry_after_us, ttft_us, tpot_us) = plans.iter().filter_map(retry).min()?;
-        Some(NoPlace::Overloaded { ttft_us, tpot_us, retry_after_us })
     }
 }

@@ -2,8 +2,8 @@
 
 use millrace_types::ids::NodeId;
 
+use super::Decision;
 use super::room::Obstacle;
-use super::{Decision, HOLD_US, NoPlace};
 
 /// Prompts that wait as long as they may all end near their deadlines, so a small error would make many late.
 const MARGIN_PERCENT: u64 = 20;
@@ -31,12 +31,8 @@ pub struct Goal {
     pub resend_percent: u32,
     /// How long the request has waited for its best plan while another plan could have started.
     pub waited_us: u64,
-    /// Its whole wait, if its tenant has had less than its share. It then reserves on another node sooner than stand in line.
-    pub owed_us: u64,
     /// The blocks of its history that no other session uses. No sequence holds them, so they need space even where they are cached.
     pub history_blocks: u32,
-    /// It passes a request that waits for prefill time, so it needs a node that is nearly free.
-    pub is_passing: bool,
     /// It is served even if no node can meet its TPOT SLO.
     pub serves_late: bool,
 }
@@ -48,22 +44,12 @@ pub struct Outlook {
     pub decision: Decision,
     /// The time of the prompt on the best node, if that had nothing else to do.
     pub alone_us: u64,
-    /// Its sequence has room and meets the TPOT SLO, or its decode node is idle.
-    pub fits: bool,
-    /// Its sequence would miss that SLO even on an idle node.
-    pub never_fits: bool,
-    /// Its decode node lacks at most blocks, and no other request waits for blocks there.
-    pub may_wait_for_blocks: bool,
-    /// It has a KV transfer, and the decode node has no row or no blocks for it now.
-    pub lacks_room: bool,
-    /// No node that the policy allows has them.
-    pub is_full: bool,
+    /// The blocks that it needs on its prefill node.
+    pub blocks: u32,
     /// Why the best plan cannot start now.
     pub obstacle: Option<Obstacle>,
     /// Some plan can start now.
     pub has_free_plan: bool,
-    /// The refusal for a request that cannot wait at its gateway, if no plan meets [`Ask::slo`](super::Ask::slo) now.
-    pub overload: Option<NoPlace>,
 }
 
 impl Outlook {
@@ -72,16 +58,6 @@ impl Outlook {
     pub fn safe_ttft_us(&self) -> u64 {
         with_margin(self.decision.cost.ttft_us, self.alone_us)
     }
-
-    /// Whether a node can start it soon. A request that passes one with a better claim must leave the nodes nearly free for that.
-    #[must_use]
-    pub const fn starts_soon(&self, is_passing: bool) -> bool {
-        self.decision.cost.queue_us <= queue_max_us(is_passing)
-    }
-}
-
-pub(super) const fn queue_max_us(is_passing: bool) -> u64 {
-    if is_passing { HOLD_US / 8 } else { HOLD_US }
 }
 
 /// An idle node needs no margin.

@@ -77,7 +77,7 @@ pub(super) fn pool_times(nodes: &mut [Candidate], ranks: &[usize]) {
 
 /// Tells each rank among `nodes` of the others, and has all decode if one does. Comes after the roles are assigned. O(nodes).
 pub fn link(nodes: &mut [Candidate]) {
-    let running = |node: &Candidate| u64::from(node.view.load.running) + u64::from(node.view.inflight_sequences);
+    let running = |node: &Candidate| u64::from(node.view.load.running);
     for ranks in ranks(nodes).into_values() {
         let members = || ranks.iter().map(|at| &nodes[*at]);
         let sequences: u64 = members().map(running).sum();

@@ -6,13 +6,13 @@
 
 use millrace_types::ids::NodeId;
 use millrace_types::limits::term;
-use millrace_types::message::Role;
+use millrace_types::message::{Lack, Role};
 use millrace_types::planted::{Bug, planted};
 use millrace_types::sampling::mix;
 
 use super::policy::Policy;
 use super::predict::{Context, Spread, Terms, predict};
-use super::room::{Lack, Obstacle};
+use super::room::Obstacle;
 use super::{Breakdown, Query, SIDE_MAX};
 
 /// Nodes of each phase that [`Policy::Auto`] tries in pairs.
@@ -27,9 +27,7 @@ pub(super) struct Plan {
     pub prefill: usize,
     pub decode: usize,
     pub cost: Breakdown,
-    /// Its sequence has a row, blocks and its TPOT.
-    pub fits: bool,
-    /// It would fit if its decode node had the blocks.
+    /// Its sequence has a row and its TPOT.
     pub fits_but_for_blocks: bool,
     /// Its KV goes to another zone.
     pub crosses: bool,
@@ -114,8 +112,9 @@ impl<'a> Plans<'a> {
     fn decoders(&self) -> (Vec<usize>, u64) {
         let (nodes, ask) = (&self.nodes, self.context.ask);
         let is_willing = |node: &Terms| node.role == Role::Decode || node.candidate.lends;
-        // Most answers end long before `max_new`. If no pool is known to hold all of it, it ends where its pool does.
-        let (all, has_willing) = (ask.blocks(ask.max_new), nodes.iter().any(is_willing));
+        // Most answers end long before `max_new`, so a pool need only hold a typical one. A sequence that outgrows it migrates.
+        let answer_tokens = if planted(Bug::MaxTokensFilters) { ask.max_new } else { self.context.costs.answer_tokens };
+        let (all, has_willing) = (ask.blocks(ask.max_new.min(answer_tokens)), nodes.iter().any(is_willing));
         let holds_all = nodes.iter().any(|node| (is_willing(node) || !has_willing) && all <= node.total_blocks);
         let needed = if holds_all { all } else { ask.blocks(ask.max_new.min(2)) };
         let mut decoders = self.matching(|node| (node.role == Role::Decode || ask.max_new <= 1) && node.holds(needed));
@@ -150,15 +149,13 @@ impl<'a> Plans<'a> {
         let obstacle = self.obstacle(from, to, keeps_tpot);
         // Nobody knows when answers end. So a wait is expected to last as long again, and a request moves once moving costs less.
         if obstacle.is_some() && !planted(Bug::WaitCostsNothing) {
-            let goal = self.context.goal;
-            let owed_us = if to.candidate.is_reserved_by_own_tenant { goal.owed_us } else { 0 };
-            cost.wait_us = cost.wait_us.max(term(goal.waited_us.max(owed_us)));
+            cost.wait_us = cost.wait_us.max(term(self.context.goal.waited_us));
         }
 
         let is_over = self.context.ask.max_new <= 1;
         let fits_but_for_blocks = is_over || to.has_row_and_time && keeps_tpot;
-        let (fits, crosses) = (fits_but_for_blocks && (is_over || to.has_blocks), from.zone().link_to(to.zone()).is_some());
-        Plan { prefill, decode, cost, fits, fits_but_for_blocks, crosses, obstacle }
+        let crosses = from.zone().link_to(to.zone()).is_some();
+        Plan { prefill, decode, cost, fits_but_for_blocks, crosses, obstacle }
     }
 
     fn obstacle(&self, prefill: &Terms, decode: &Terms, keeps_tpot: bool) -> Option<Obstacle> {
@@ -170,7 +167,7 @@ impl<'a> Plans<'a> {
 
         // A wait for shorter steps is of no use on an idle node, or to a sequence that is too slow even alone.
         let Context { ask, goal, period_us, .. } = self.context;
-        let is_hopeless = goal.serves_late && decode.steps.lone_step_us as f64 > *period_us;
+        let is_hopeless = (goal.serves_late || goal.left_us.is_none()) && decode.steps.lone_step_us as f64 > *period_us;
         let can_improve = ask.max_new > 1 && decode.steps.sequences > 0 && !is_hopeless;
         if can_improve && !(decode.is_fast && keeps_tpot) {
             return Some(decode.obstacle(Lack::StepTime));

@@ -9,7 +9,7 @@ use millrace_types::message::Role;
 
 use super::plans::Plan;
 use super::predict::Terms;
-use super::{Decision, NodeView, Query};
+use super::{Candidate, Decision, Query};
 
 /// How requests are placed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -129,7 +129,7 @@ impl Policy {
     /// Leaves those of them that it prefers, whatever they cost. `turn` counts placements. With `must_start`, it chooses among the
     /// plans that can start now.
     pub(super) fn keep_preferred(self, plans: &mut Vec<Plan>, nodes: &[Terms], turn: u64, must_start: bool) {
-        let load = |at: usize| busy(&nodes[at].candidate.view);
+        let load = |at: usize| busy(nodes[at].candidate);
         if must_start && matches!(self, Self::Cache | Self::LeastLoaded | Self::RoundRobin) {
             plans.retain(|plan| plan.obstacle.is_none());
         }
@@ -146,9 +146,8 @@ impl Policy {
 }
 
 /// Prompt tokens that wait there, then sequences.
-fn busy(node: &NodeView) -> (u64, u64) {
-    let sequences = u64::from(node.load.running) + u64::from(node.load.waiting) + u64::from(node.inflight_sequences);
-    (node.load.queued_tokens.saturating_add(node.inflight_tokens), sequences)
+fn busy(node: &Candidate) -> (u64, u32) {
+    (node.view.load.queued_tokens, node.work.map_or(0, |work| work.sequences))
 }
 
 fn best<K: Ord>(plans: &mut Vec<Plan>, key: impl Fn(&Plan) -> K) {

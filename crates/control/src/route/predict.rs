@@ -28,19 +28,18 @@ use millrace_types::ids::NodeId;
 use millrace_types::limits::term;
 use millrace_types::message::StepCurve;
 use millrace_types::message::prefill_rates;
-use millrace_types::message::{Load, Role, Work};
+use millrace_types::message::{Lack, Load, Role, Work};
 use millrace_types::planted::{Bug, planted};
 use millrace_types::slo::TPOT_AIM;
 
-use super::correct::Ratio;
-use super::deadline::{Goal, queue_max_us};
+use super::deadline::Goal;
 use super::evict::Eviction;
 use super::groups::RoleRanks;
 use super::reads::{second_path_saves_us, shared_read};
-use super::room::{Lack, Obstacle};
+use super::room::{Obstacle, Window};
 use super::speed::{CostModel, Speed, percent};
 use super::zones::Zone;
-use super::{Ask, Candidate, LINK_HEADROOM, NodeView, Query};
+use super::{Ask, Candidate, NodeView, Query};
 
 /// The most of a node's time that prompts are taken to keep. Even on a node that has done nothing else, a sequence advances.
 const PROMPT_SHARE_MAX: f64 = 0.95;
@@ -196,23 +195,16 @@ impl<'a> Context<'a> {
                 .filter_map(Candidate::timed)
                 .map(floor_us)
                 .fold(f64::MAX, f64::min),
-            has_link_rate: query.nodes.iter().any(|node| node.view.load.send_bytes_per_s > 0),
+            has_link_rate: query.nodes.iter().any(|node| node.view.usable && node.view.load.send_bytes_per_s > 0),
         }
     }
 
     /// The time between two tokens that a node would pace its steps to, with this sequence among its own.
     fn period_at(&self, node: &Candidate) -> f64 {
-        // Without a step model, a guess at the step would be held against the SLO.
-        let slo_us = if node.timed().is_some() { node.work_parts.tpot_slo_us } else { 0 };
-        if slo_us == 0 { self.period_us } else { self.period_us.min(TPOT_AIM * slo_us as f64) }
-    }
-
-    /// Whether a new prompt would wait too long behind the node's others.
-    fn is_busy(&self, node: &Candidate, queue_us: u64) -> bool {
-        let is_queue_long = queue_us > queue_max_us(self.goal.is_passing);
-        // Nodes compute prompts with deadlines one after another. The others share the node, so a short one need not wait.
-        let has_deadline = self.goal.left_us.is_some();
-        if has_deadline { is_queue_long } else { node.is_window_full || self.goal.is_passing && is_queue_long }
+        // Without a step model, a guess at the step would be held against the SLO. An SLO that no step can meet keeps nobody away.
+        let period_us = |work: &Work| TPOT_AIM * work.tpot_slo_us as f64;
+        let paced = node.timed().filter(|work| period_us(work) >= floor_us(work));
+        paced.map_or(self.period_us, |work| self.period_us.min(period_us(work)))
     }
 
     /// The charge for taking a history to a rank that has only `memory_blocks` of it, from another rank of the same role. Like a fetch,
@@ -245,13 +237,13 @@ pub(super) struct Steps {
     prompt_share: f64,
     backlog_us: u64,
     inbound_bytes: u64,
-    /// Blocks that its sequences hold or wait for; `None` if it does not say.
-    used_blocks: Option<u64>,
+    prompts: u32,
+    /// Blocks that its sequences hold or wait for.
+    used_blocks: u64,
 }
 
 impl Steps {
-    /// From the node's step model.
-    fn of_work(node: &Candidate, work: &Work, context: &Context) -> Self {
+    fn new(node: &Candidate, work: &Work, context: &Context) -> Self {
         let (curve, tokens) = (StepCurve::from(&work.times), u64::from(context.ask.tokens));
         let share_beside = |work: &Work| work.speed(&curve, context.period_at(node));
         let share = node.other_ranks.busiest.iter().map(share_beside).fold(share_beside(work), f64::min);
@@ -262,7 +254,9 @@ impl Steps {
         with_sequence.sequences = work.sequences.saturating_add(1);
         with_sequence.context_tokens = work.context_tokens.saturating_add(tokens);
 
-        let late_us = if context.goal.is_late { work.late_backlog_us } else { 0 };
+        let (late_prompts, late_us) = if context.goal.is_late { (work.late_prompts, work.late_backlog_us) } else { (0, 0) };
+        let has_deadline = context.goal.left_us.is_some() && node.timed().is_some();
+        let ahead_us = if has_deadline { work.backlog_us.min(work.dated_backlog_us) } else { work.backlog_us };
         let step_us = term(work.token_us(1, tokens));
         Self {
             sequences: work.sequences.into(),
@@ -273,9 +267,10 @@ impl Steps {
             lost_share: slowness * (1.0 - share_beside(&with_sequence) / share_beside(work)).max(0.0),
             prompt_share: node.report.map_or(0.0, |report| f64::from(report.prefill_permille) / 1e3).min(PROMPT_SHARE_MAX),
 
-            backlog_us: work.backlog_us.saturating_sub((node.work_age_us as f64 * share) as u64).saturating_add(late_us),
+            backlog_us: ahead_us.saturating_sub((node.work_age_us as f64 * share) as u64).saturating_add(late_us),
             inbound_bytes: work.inbound_bytes,
-            used_blocks: Some(work.used_blocks.into()),
+            prompts: work.prompts.saturating_add(late_prompts),
+            used_blocks: work.used_blocks.into(),
         }
     }
 
@@ -297,7 +292,7 @@ impl Steps {
             return self.growth_us.saturating_mul(self.sequences);
         }
         let even_us = percent(context.decode_ranks.mean_step_us, EVEN_PERCENT);
-        let excess_us = (self.step_us - self.growth_us).saturating_sub(even_us);
+        let excess_us = self.step_us.saturating_sub(self.growth_us).saturating_sub(even_us);
         excess_us.saturating_mul(self.sequences + node.other_ranks.sequences)
     }
 
@@ -306,32 +301,11 @@ impl Steps {
         let blocks = ask.blocks(1) as usize;
         let Some(offload) = node.kv_offload.filter(|offload| blocks > offload.blocks as usize) else { return 0 };
         let (device, total) = (u64::from(offload.blocks), u64::from(node.view.load.total_blocks.max(1)));
-        let room = device.saturating_sub(self.used_blocks.unwrap_or(0) * device / total);
+        let room = device.saturating_sub(self.used_blocks * device / total);
         let [upload_us, alone_us] = [room, device].map(|room| term(offload.upload_us(blocks, room as usize)));
         (self.step_us, self.growth_us, self.lone_step_us) =
             (self.step_us + upload_us, self.growth_us + upload_us, self.lone_step_us + alone_us);
         upload_us
-    }
-
-    /// From the heartbeat of a node that has no step model yet, and of every node under a baseline policy.
-    fn of_load(node: &Candidate, speed: &Speed, costs: &CostModel) -> Self {
-        let view = &node.view;
-        let (growth_us, (tokens, pairs)) = (percent(speed.step_us(), costs.step_growth_percent), view.queued());
-        let decoding = u64::from(view.load.running) + u64::from(view.inflight_sequences);
-        Self {
-            // A heartbeat leaves out the sequences whose prompts are not computed yet.
-            sequences: node.work.map_or(decoding, |work| work.sequences.into()),
-            step_us: speed.step_us() + growth_us,
-            lone_step_us: 0,
-            growth_us,
-            share: 1.0,
-            lost_share: 0.0,
-            prompt_share: 0.0,
-
-            backlog_us: speed.curve_us(tokens, pairs),
-            inbound_bytes: 0,
-            used_blocks: None,
-        }
     }
 }
 
@@ -364,8 +338,6 @@ pub(super) struct Terms<'a> {
     evict_passing_us: u64,
     evict_staying_us: u64,
     pub wait_us: u64,
-    /// After this long one sequence is expected to have ended.
-    pub one_ends_us: u64,
     gap_us: u64,
     decode_us: u64,
     join_us: u64,
@@ -379,7 +351,7 @@ pub(super) struct Terms<'a> {
     pub has_blocks: bool,
     pub has_row_and_time: bool,
     /// The blocks that the request needs of its pool, and why it has no space for them now.
-    needed_blocks: u32,
+    pub needed_blocks: u32,
     pub space_lack: Option<Lack>,
     /// Whether its steps meet every TPOT SLO with this sequence in them.
     pub is_fast: bool,
@@ -459,7 +431,7 @@ impl<'a> Terms<'a> {
         let pool = u64::from(view.load.total_blocks);
         let shared_blocks = if candidate.has_prompt || candidate.receives_prompt { tokens / block_tokens } else { 0 };
         let own_blocks = ask.blocks(1) - shared_blocks;
-        let has_blocks = pool == 0 || steps.used_blocks.is_none_or(|used| used + pool_blocks(candidate, own_blocks) <= pool);
+        let has_blocks = pool == 0 || steps.used_blocks + pool_blocks(candidate, own_blocks) <= pool;
         let rows_lacking = candidate.report.map_or(0, |report| (steps.sequences + 1).saturating_sub(report.sequences_max.into()));
         let one_ends_us = match steps.sequences {
             0 if view.role == Role::Prefill => 0,
@@ -468,7 +440,7 @@ impl<'a> Terms<'a> {
         // An answer ends where the pool does, so it waits for no more than that.
         let lacks =
             pool_blocks(candidate, (tokens + context.steps).div_ceil(block_tokens)).min(total_blocks).saturating_sub(memory_blocks);
-        let ending = if has_blocks && steps.used_blocks.is_some() { 0 } else { ended_first(view, lacks) };
+        let ending = if has_blocks { 0 } else { ended_first(view, lacks) };
         let gap_us = candidate.report.map_or(steps.step_us, |report| report.token_gap_us(steps.step_us, goal.period_us));
         let is_fast = steps.step_us as f64 <= context.period_at(candidate) || planted(Bug::DecodeOverfilled);
         let added_blocks = ask.blocks(1) - cached_blocks.max(shared_blocks);
@@ -483,8 +455,16 @@ impl<'a> Terms<'a> {
         let delay_us = steps.answer_us(steps.delay_us(candidate, context), context);
         let missing_blocks = ask.blocks(1) - memory_blocks.max(shared_blocks);
         let needed_blocks = pool_blocks(candidate, missing_blocks.max(own_blocks.min(goal.history_blocks.into())));
-        let space_lack = candidate.occupancy.and_then(|occupancy| occupancy.lack(needed_blocks, pool));
+        let space_lack = candidate.space_lack(needed_blocks);
         let ending = ending.max(rows_lacking).max(space_lack.is_some().into());
+        let has_deadline = goal.left_us.is_some();
+        let window = Window {
+            prompts: steps.prompts,
+            queue_us,
+            own_us: own.paced_us,
+            has_deadline,
+            is_passing: candidate.reserved.has_prompt,
+        };
         Self {
             candidate,
             recompute_us: percent(missing_us, goal.recompute_percent),
@@ -506,7 +486,6 @@ impl<'a> Terms<'a> {
             compute_hot: if hot_blocks <= reused_blocks { own } else { compute(hot_blocks) },
             copy_us: term(reach.copy_us + fetch_us),
             wait_us: term(one_ends_us.saturating_mul(ending)),
-            one_ends_us,
             gap_us,
             decode_us: percent(steps.answer_us(steps.step_us, context), costs.tbt_percent),
             join_us: term(percent(delay_us, costs.tbt_percent) + steps.lost_prefill_us(context)),
@@ -515,7 +494,7 @@ impl<'a> Terms<'a> {
             needed_blocks: u32::try_from(needed_blocks).unwrap_or(u32::MAX),
             space_lack,
             is_fast,
-            is_busy: context.is_busy(candidate, queue_us),
+            is_busy: window.is_full(),
             has_blocks,
             has_row_and_time: rows_lacking == 0 && is_fast,
         }
@@ -554,11 +533,6 @@ impl<'a> Terms<'a> {
         self.candidate.cache.is_some_and(|cache| cache.working_set_blocks > percent(cache.capacity_blocks, CROWDED_PERCENT))
     }
 
-    /// Whether a request already waits there for blocks.
-    pub(super) fn is_overcommitted(&self) -> bool {
-        self.steps.used_blocks.is_some_and(|used| used > self.candidate.view.load.total_blocks.into())
-    }
-
     /// The cost of the wait for blocks there.
     pub(super) fn block_wait_us(&self) -> u64 {
         if self.has_blocks { 0 } else { percent(self.wait_us, BLOCK_WAIT_PERCENT) }
@@ -594,21 +568,35 @@ impl<'a> Terms<'a> {
     }
 }
 
-/// A step model follows its node's speed by itself, so the gateway's corrections apply only to nodes without one.
+/// A node without a step model gets one from the speeds that it or its peers have measured.
 fn speed_and_steps(node: &Candidate, context: &Context) -> (Speed, Steps) {
     let mut speed = Speed::of(&node.view, &context.costs);
-    let Some(work) = node.timed() else { return (speed, Steps::of_load(node, &speed, &context.costs)) };
-    [speed.prefill_ns_per_token, speed.prefill_ps_per_pair] = prefill_rates(&StepCurve::from(&work.times));
-    (speed.decode_step_us, speed.correction.prefill, speed.correction.step) = (work.token_us(0, 0), Ratio::ONE, Ratio::ONE);
+    let mut work = node.work.unwrap_or(Work {
+        sequences: node.view.load.running,
+        used_blocks: node.view.load.used_blocks(),
+        ..Work::default()
+    });
+    if work.times.is_known() {
+        [speed.prefill_ns_per_token, speed.prefill_ps_per_pair] = prefill_rates(&StepCurve::from(&work.times));
+        speed.decode_step_us = work.token_us(0, 0);
+    } else {
+        work.times = speed.step_times(work.sequences, &context.costs);
+        work.backlog_us = speed.curve_us(node.view.load.queued_tokens, node.view.load.queued_pairs);
+    }
+    if node.reserved.step_blocks > 0 {
+        work.sequences = work.sequences.saturating_add(1);
+        work.context_tokens =
+            work.context_tokens.saturating_add(u64::from(node.reserved.step_blocks) * u64::from(context.ask.block_tokens));
+    }
+
     // A link that seems slow before anyone has measured it would never be tried.
-    if !context.has_link_rate {
+    if !context.has_link_rate && node.timed().is_some() {
         speed.send_bytes_per_s = u64::MAX;
     } else if speed.send_bytes_per_s > context.costs.send_bytes_per_s / 8 {
         // A measured rate varies this much with the prompts that a node has sent.
         speed.send_bytes_per_s = context.costs.send_bytes_per_s;
     }
-    speed.correction.handover = Ratio::from_1024ths((1024.0 * LINK_HEADROOM) as u64);
-    (speed, Steps::of_work(node, work, context))
+    (speed, Steps::new(node, &work, context))
 }
 
 /// One plan's cost, and whether its KV transfer leaves the sequence within the TPOT SLO. The two nodes are one for an aggregated plan.

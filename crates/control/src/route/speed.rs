@@ -1,12 +1,11 @@
-//! How fast a node is taken to be: what it measured, or what its peers did, times what its predictions were off by lately.
+//! How fast a node is taken to be: what it measured, or what its peers did.
 //! Turns tokens, pairs and bytes into microseconds; what is added to what is `predict`'s.
 
 use millrace_cluster::cluster::{Config, Setting, TIE_PERCENT};
 use millrace_types::limits::term;
-use millrace_types::message::{DEFAULT_PREFILL_NS_PER_TOKEN, Load, pairs};
+use millrace_types::message::{DEFAULT_PREFILL_NS_PER_TOKEN, Load, StepTimes, pairs};
 
-use super::correct::Correction;
-use super::{Candidate, NodeView};
+use super::{Candidate, LINK_HEADROOM, NodeView};
 
 /// Values for what is not measured yet, and the weights between terms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,7 +22,7 @@ pub struct CostModel {
     pub handover_us: u64,
     /// Tokens that an answer is expected to have when `max_new` allows more.
     pub answer_tokens: u32,
-    /// How much one sequence more lengthens a step, in percent.
+    /// How much one sequence more lengthens a step, in percent, where a node has not measured it.
     pub step_growth_percent: u32,
     /// Weight of time between tokens (own and others'), in percent of time to the first token.
     pub tbt_percent: u32,
@@ -108,8 +107,6 @@ pub struct Speed {
     pub send_bytes_per_s: u64,
     /// Fixed cost of a hand-over, microseconds.
     pub handover_us: u64,
-    /// What predictions are multiplied by.
-    pub correction: Correction,
 }
 
 impl Speed {
@@ -124,7 +121,6 @@ impl Speed {
             decode_step_us: measured(load.decode_step_us, costs.decode_step_us),
             send_bytes_per_s: measured(load.send_bytes_per_s, costs.send_bytes_per_s),
             handover_us: costs.handover_us,
-            correction: view.correction,
         }
     }
 
@@ -133,7 +129,7 @@ impl Speed {
     pub(crate) fn curve_us(&self, tokens: u64, pairs: u64) -> u64 {
         let linear_ns = self.prefill_ns_per_token.saturating_mul(tokens);
         let pairs_ns = self.prefill_ps_per_pair.saturating_mul(pairs) / 1000;
-        term(self.correction.prefill.apply(linear_ns.saturating_add(pairs_ns) / 1000))
+        term(linear_ns.saturating_add(pairs_ns) / 1000)
     }
 
     /// Computing a prompt of `tokens` of which the first `cached` are in place, microseconds. At least one token is computed.
@@ -142,16 +138,22 @@ impl Speed {
         self.curve_us(tokens.saturating_sub(cached).max(1), pairs(cached, tokens))
     }
 
-    /// A decode step at the present batch, microseconds.
-    #[must_use]
-    pub fn step_us(&self) -> u64 {
-        term(self.correction.step.apply(self.decode_step_us))
+    /// The step times of a node that has none of its own, and runs so many sequences.
+    pub(super) fn step_times(&self, sequences: u32, costs: &CostModel) -> StepTimes {
+        let growth = f64::from(costs.step_growth_percent) / 100.0;
+        let floor_ps = self.decode_step_us as f64 * 1e6 / (1.0 + growth * f64::from(sequences));
+        let mut times = StepTimes::default();
+        times.terms_ps[StepTimes::FLOOR] = floor_ps as u64;
+        times.terms_ps[StepTimes::SEQUENCE] = (growth * floor_ps) as u64;
+        times.terms_ps[StepTimes::TOKEN] = self.prefill_ns_per_token.saturating_mul(1000);
+        times.terms_ps[StepTimes::PAIR] = self.prefill_ps_per_pair;
+        times
     }
 
     /// Moving so many bytes away from there, microseconds.
     #[must_use]
     pub fn transfer_us(&self, bytes: u64) -> u64 {
-        term(self.correction.handover.apply(bytes.saturating_mul(1_000_000) / self.send_bytes_per_s.max(1)))
+        term((LINK_HEADROOM * 1e6 * bytes as f64 / self.send_bytes_per_s.max(1) as f64) as u64)
     }
 
     /// The part of a transfer that computing the prompt, layer by layer, does not hide, microseconds.

@@ -29,7 +29,8 @@ use millrace_types::slo::TPOT_AIM;
 use millrace_types::slo::order::Servers;
 
 use self::throughput::{Forecast, Traffic};
-use super::{Candidate, HOLD_US, LINK_HEADROOM, groups};
+use super::room::DEADLINE_WINDOW_US;
+use super::{Candidate, LINK_HEADROOM, groups};
 
 /// How full the decoding nodes may be before another joins them.
 const FILL: f64 = 0.9;
@@ -270,7 +271,7 @@ fn is_pinned(node: &Candidate) -> bool {
 }
 
 /// A node that has not timed a phase is taken to be like one that has. `None` if there is none, or a usable node has no report.
-fn share_times(nodes: &mut [Candidate]) -> Option<()> {
+pub(crate) fn share_times(nodes: &mut [Candidate]) -> Option<()> {
     let all = || nodes.iter().filter_map(|node| node.work.as_ref()).map(|work| &work.times);
     let both = all().find(|times| times.is_known());
     let decode = *both.or_else(|| all().find(|times| times.knows_decode))?;
@@ -304,7 +305,7 @@ fn servers<'a>(nodes: impl Iterator<Item = &'a Work>, fastest: &StepTimes, perio
     for work in nodes {
         let curve = StepCurve::from(&work.times);
         let (own, relative) = (work.speed(&curve, period_us.unwrap_or(f64::MAX)), token_us / curve.token_us());
-        ahead_us += relative * (work.backlog_us as f64).min(HOLD_US as f64 * own);
+        ahead_us += relative * (work.backlog_us as f64).min(DEADLINE_WINDOW_US as f64 * own);
         (total, top) = (total + relative * own, top.max(relative * own));
     }
     Servers::new(ahead_us as u64, total, top)

@@ -1,140 +1,210 @@
-//! Which turns wait before they join the queue.
+//! Which histories have room in the caches, and how long a turn waits whose history has none.
 //!
-//! A tenant's histories stand in line: first those that are in the caches, then the others, each from the oldest session on. A turn runs
-//! if its history fits beside those before it. Otherwise it waits, unless the nodes have compute to spare.
+//! The active histories of all tenants stand in one line, and each has room if it fits beside those before it that have. A history
+//! that has waited for its price takes the first place in the line, and so pushes out the last. Sessions thus take turns.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
 use millrace_types::identity::Owner;
 use millrace_types::planted::{Bug, planted};
 
-use super::table::{Place, Table, Usage};
+use super::history::Stage;
 use super::{Sessions, Turn};
 
-/// A history stays while it fits with so many turns' growth of the histories that have a turn now.
-const GROWTH_TURNS: f64 = 4.0;
-/// It enters only with more room than that, so that it need not leave again soon: more growth, within a share of the room.
-const ENTRY_GROWTH_TURNS: f64 = 8.0;
-const ENTRY_PERCENT: u64 = 92;
-/// One turn's growth counts for at most this share of the room, so that nobody waits while it is half empty.
-const GROWTH_SHARE_MAX: f64 = 0.05;
-/// The share of storage's read rate that histories may count on. Reads queue well below the full rate.
+/// The share of the room within which a history enters, and within which it stays. The difference is for growth.
+const ENTRY_PERCENT: u64 = 88;
+const STAY_PERCENT: u64 = 96;
+/// The share of storage's read rate that histories may count on, and of a turn's time that reads may take.
 const READ_SHARE: f64 = 0.5;
-/// The share of a turn's time that reads may take where sessions do not pause.
-const TURN_SHARE: f64 = 0.5;
-/// Storage keeps up while it needs no longer than this for the reads that wait.
-const READ_BACKLOG_S: f64 = 0.5;
+/// A turn waits for so many times its price for each like history on a node, and counts at most so many of those.
+const WAIT_PRICES: f64 = 8.0;
+const LIKE_HISTORIES_MAX: f64 = 16.0;
+/// A turn takes a place after this share of the longest wait in any case. By default that is before clients' timeouts of 300 s.
+const PRICED_WAIT_SHARE: f64 = 0.6;
+/// Each block that waits to be read takes so many from the room that storage gives.
+const QUEUED_READ_FACTOR: f64 = 4.0;
+/// The pause between two rankings for each history, which keeps a large cluster's below a few percent of a core.
+const PAUSE_PER_HISTORY: Duration = Duration::from_micros(20);
 
-/// How far into a tenant's line turns may run. `None` stands for its end.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Cutoff {
-    /// The first history that does not fit.
-    memory: Option<Place>,
-    /// The first waiting turn that no node is free for.
-    compute: Option<Place>,
-}
+type HistoryId = (Owner, u64);
 
-impl Cutoff {
-    pub fn has_room(&self, turn: &Turn) -> bool {
-        self.memory.is_none_or(|place| turn.place() < place)
-    }
-
-    pub fn admits(&self, turn: &Turn) -> bool {
-        self.has_room(turn) || self.compute.is_none_or(|place| turn.place() < place)
-    }
-}
-
-/// The blocks that a tenant's line may have: up to its first flex history, and in all.
-struct Limits {
-    blocks: u64,
-    with_flex_blocks: u64,
+/// The line as of one moment. It is empty while all histories fit.
+#[derive(Debug, Default)]
+pub(super) struct Ranking {
+    made: Option<Instant>,
+    /// The histories without room, and those that were outside and have room.
+    misfits: BTreeSet<HistoryId>,
+    entering: BTreeSet<HistoryId>,
+    /// The first misfits with a turn that waits; at most one for each node.
+    next: Vec<HistoryId>,
+    /// The blocks of every history, in ascending order, each with the sum up to it.
+    sizes: Vec<(u64, u64)>,
 }
 
 impl Sessions {
-    /// O(tenants + the pages of the tenant's line) while the caches are full, else O(1).
-    pub(crate) fn cutoff(&self, owner: Owner) -> Cutoff {
-        let (Some(table), Some(room_blocks)) = (self.tenants.get(&owner), self.room_blocks.filter(|_| self.is_full(owner))) else {
-            return Cutoff::default();
+    pub(crate) fn has_room(&self, turn: &Turn) -> bool {
+        let Some(limit_blocks) = self.limit_blocks().filter(|_| self.is_admission_on()) else { return true };
+        let has_place = if turn.rank.is_outside {
+            self.ranking.entering.contains(&turn.id())
+        } else {
+            !self.ranking.misfits.contains(&turn.id())
         };
-        let inside = self.limits(table, room_blocks);
-        let outside = self.limits(table, entry_blocks(room_blocks));
-        let growth_max = if planted(Bug::ReserveUnbounded) { f64::MAX } else { GROWTH_SHARE_MAX * room_blocks as f64 };
-
-        let memory = table.line().first_misfit(|(rank, _), demand| {
-            let (turns, limits) = if rank.is_outside { (ENTRY_GROWTH_TURNS, &outside) } else { (GROWTH_TURNS, &inside) };
-            let limit_blocks = if super::is_flex(rank) { limits.with_flex_blocks } else { limits.blocks };
-            let growth_blocks = (table.growth.value * demand.growing as f64).min(growth_max);
-            demand.blocks + (turns * growth_blocks) as u64 <= limit_blocks
-        });
-        Cutoff { memory, compute: table.held().nth(self.spare_turns()) }
+        has_place || self.usage.wanted_blocks <= limit_blocks
     }
 
-    /// Whether storage holds every history and has no backlog of reads, so that a turn which does not fit costs only its read.
-    pub(crate) fn storage_keeps_up(&self) -> bool {
-        let capacity = &self.capacity;
-        let Some((cache_blocks, blocks_per_s)) = capacity.cache_blocks.zip(capacity.read_blocks_per_s) else { return false };
-        let holds_all = self.room_blocks < Some(cache_blocks) && self.usage.wanted_blocks <= entry_blocks(cache_blocks);
-        holds_all && !capacity.is_stale && capacity.queued_read_blocks as f64 <= READ_BACKLOG_S * blocks_per_s
-    }
-
-    /// Whether admission is on, and the caches may soon lack room for some history of a tenant.
-    fn is_full(&self, owner: Owner) -> bool {
-        let is_on = !self.capacity.session_wait_max.is_zero() && !planted(Bug::SessionsThrash);
-        let growth_blocks = self.tenants.get(&owner).map_or(0.0, |table| table.growth.value * table.line().len() as f64);
-        let blocks = self.usage.wanted_blocks + (ENTRY_GROWTH_TURNS * growth_blocks) as u64;
-        is_on && self.limit_blocks().is_some_and(|limit_blocks| blocks > limit_blocks)
-    }
-
-    /// The turns that may begin whether or not they fit, until there is one for half of the nodes.
-    pub(crate) fn spare_turns(&self) -> usize {
+    /// Whether a turn may run although it has no room, because most nodes have no turn to compute.
+    pub(crate) fn has_spare_node(&self, turn: &Turn) -> bool {
         let nodes = if self.capacity.is_stale || planted(Bug::HeldBesideIdleNodes) { 0 } else { self.capacity.nodes };
-        nodes.div_ceil(2).saturating_sub(self.usage.running as usize)
+        let spare_turns = nodes.div_ceil(2).saturating_sub(self.usage.running as usize);
+        let waits =
+            |(owner, number): &&HistoryId| self.tenants.get(owner).is_some_and(|table| table.stage(*number) == Some(Stage::Held));
+        self.ranking.next.iter().filter(waits).take_while(|id| **id != turn.id()).count() < spare_turns
+    }
+
+    /// How long a turn without room waits before it takes a place. `recompute` is the time to compute its history again.
+    ///
+    /// Each swap costs about that much, so waits in proportion to it bound the share of the nodes' time that swaps take. Only histories
+    /// of its own size or less count, or a chat would wait as long as the agents beside it.
+    pub(crate) fn wait_for_room(&self, turn: &Turn, recompute: Duration) -> Duration {
+        let capacity = &self.capacity;
+        if super::is_flex(turn.rank) {
+            return capacity.session_wait_max;
+        }
+        let blocks = turn.blocks().max(1);
+        let is_stored = capacity.cache_blocks.is_some_and(|cache_blocks| self.usage.wanted_blocks <= cache_blocks);
+        let nodes = capacity.nodes.max(1) as f64;
+        let read_s = capacity.read_blocks_per_s.filter(|_| is_stored).map(|blocks_per_s| blocks as f64 * nodes / blocks_per_s);
+        let price_s = recompute.as_secs_f64().min(read_s.unwrap_or(f64::MAX));
+
+        let sizes = &self.ranking.sizes;
+        let like_blocks = sizes[..sizes.partition_point(|(size, _)| *size <= 2 * blocks)].last().map_or(0, |(_, sum)| *sum);
+        let like_per_node = (like_blocks.max(blocks) as f64 / blocks as f64 / nodes).min(LIKE_HISTORIES_MAX);
+        Duration::from_secs_f64(
+            (WAIT_PRICES * like_per_node * price_s).min(PRICED_WAIT_SHARE * capacity.session_wait_max.as_secs_f64()),
+        )
+    }
+
+    /// A turn that has waited for its price moves its history to the front of the line. It still waits.
+    pub(crate) fn take_place(&mut self, now: Instant, turn: &mut Turn) {
+        self.clock = self.clock.saturating_add(1);
+        turn.rank.began = -self.clock;
+        turn.rank.is_outside = false;
+        self.hold(now, turn);
+    }
+
+    /// Whether a history fits beside those with a turn running. One that came sooner would evict others than the one it replaces.
+    pub(crate) fn fits_beside_running(&self, turn: &Turn) -> bool {
+        let fits = |room_blocks: u64| self.usage.running_blocks + turn.blocks() <= room_blocks.saturating_mul(STAY_PERCENT) / 100;
+        self.usage.running == 0 || self.room_blocks.is_none_or(fits)
+    }
+
+    /// The turn runs, or is queued to. Without room, its history is the first to be evicted.
+    pub(crate) fn admit(&mut self, now: Instant, turn: &mut Turn, has_room: bool) {
+        turn.rank.is_outside = !has_room;
+        if has_room {
+            self.ranking.misfits.remove(&turn.id());
+        } else {
+            self.ranking.misfits.insert(turn.id());
+        }
+        self.begin(now, turn);
+    }
+
+    /// Brings the line up to date for a turn that would else wait.
+    pub(crate) fn rank_unless_it_fits(&mut self, now: Instant, turn: &Turn) {
+        if !self.has_room(turn) {
+            self.rank(now);
+        }
+    }
+
+    /// O(histories x log histories) while the caches are full, else O(1).
+    pub(super) fn rank(&mut self, now: Instant) {
+        let pause_ms = (PAUSE_PER_HISTORY * self.ranking.sizes.len() as u32).as_millis() as u64;
+        if self.ranking.made.is_some_and(|made| now < made + Duration::from_millis(pause_ms)) {
+            return;
+        }
+        self.ranking = Ranking::default();
+        let is_full =
+            self.is_admission_on() && self.limit_blocks().is_some_and(|limit_blocks| self.usage.wanted_blocks > limit_blocks);
+        let Some(room_blocks) = self.room_blocks.filter(|_| is_full) else { return };
+
+        // A history stands at the blocks that its tenant has before it, for the tenant's weight. One that is outside also counts its
+        // own, so that two tenants' histories do not keep changing places. Flex histories get what all others leave.
+        let mut line = Vec::new();
+        for (owner, table) in &self.tenants {
+            let mut before_blocks = 0;
+            for (rank, number, demand) in table.line() {
+                let counted_blocks = before_blocks + if rank.is_outside { demand.blocks } else { 0 };
+                let share =
+                    if planted(Bug::SessionsUnshared) { 0 } else { (counted_blocks << 10) / u64::from(table.weight.max(1)) };
+                line.push((
+                    (super::is_flex(rank), share, rank.is_outside, rank.began),
+                    (*owner, number),
+                    demand,
+                    before_blocks == 0,
+                ));
+                before_blocks += demand.blocks;
+            }
+        }
+        line.sort_unstable_by_key(|(place, id, ..)| (*place, *id));
+
+        let mut ranking = Ranking { made: Some(now), ..Ranking::default() };
+        let mut used_blocks = 0;
+        for &((_, _, is_outside, _), id, demand, is_tenants_first) in &line {
+            let percent = if is_outside { ENTRY_PERCENT } else { STAY_PERCENT };
+            let is_first = used_blocks == 0 || is_tenants_first && planted(Bug::FirstHistoryAlwaysFits);
+            if is_first || used_blocks + demand.blocks <= room_blocks.saturating_mul(percent) / 100 {
+                used_blocks += demand.blocks;
+                ranking.entering.extend(is_outside.then_some(id));
+            } else {
+                ranking.misfits.insert(id);
+                ranking.next.extend((demand.is_held && ranking.next.len() < self.capacity.nodes).then_some(id));
+            }
+        }
+
+        let mut sizes = Vec::from_iter(line.iter().map(|(_, _, demand, _)| demand.blocks));
+        sizes.sort_unstable();
+        let mut sum_blocks = 0;
+        for blocks in sizes {
+            sum_blocks += blocks;
+            ranking.sizes.push((blocks, sum_blocks));
+        }
+        self.ranking = ranking;
+    }
+
+    fn is_admission_on(&self) -> bool {
+        !self.capacity.session_wait_max.is_zero() && !planted(Bug::SessionsThrash)
     }
 
     /// The working set at which further histories wait.
     pub(super) fn limit_blocks(&self) -> Option<u64> {
-        self.room_blocks.map(entry_blocks)
+        self.room_blocks.map(|room_blocks| room_blocks.saturating_mul(ENTRY_PERCENT) / 100)
     }
 
-    /// The pools, and as much of storage as can be read back during a mean pause, or a part of a mean turn if that is longer.
-    /// `None` until all nodes have reported their caches.
+    /// The blocks for histories: the pools, and as much of storage as can be read back in time. Running one-shot requests take up to
+    /// half of that. `None` until all nodes have reported their caches.
     pub(super) fn room_blocks(&self) -> Option<u64> {
-        let cache_blocks = self.capacity.cache_blocks?;
-        let Some(blocks_per_s) = self.capacity.read_blocks_per_s else { return Some(cache_blocks) };
-        let weighted_s: f64 = self
-            .tenants
-            .values()
-            .map(|table| table.pause_s.value.max(TURN_SHARE * table.turn_s.value) * table.usage.blocks as f64)
-            .sum();
+        let capacity = &self.capacity;
+        let cache_blocks = capacity.cache_blocks?;
+        let mut blocks = self.readable_blocks().map_or(cache_blocks, |readable_blocks| readable_blocks.min(cache_blocks));
+        if planted(Bug::CachesCountedTwice) {
+            blocks *= capacity.nodes as u64;
+        }
+        Some(blocks - capacity.one_shot_blocks.min(blocks / 2))
+    }
+
+    /// The pools, and what storage reads during a mean pause, or during a part of a mean turn if that is longer. `None` until a read is
+    /// measured.
+    pub(super) fn readable_blocks(&self) -> Option<u64> {
+        let blocks_per_s = self.capacity.read_blocks_per_s.filter(|_| !planted(Bug::DiskAddsRoom))?;
+        let mut weighted_s = 0.0;
+        for table in self.tenants.values() {
+            weighted_s += table.pause_s.value.max(READ_SHARE * table.turn_s.value) * table.usage.blocks as f64;
+        }
         let read_blocks = READ_SHARE * blocks_per_s * weighted_s / self.usage.blocks.max(1) as f64;
+
         // Reads that queue lengthen turns, which must not admit yet more histories.
-        let read_blocks = (read_blocks - self.capacity.queued_read_blocks as f64 / READ_SHARE).max(0.0);
-        Some(cache_blocks.min(self.capacity.memory_blocks.saturating_add(read_blocks as u64)))
+        let queued_blocks = QUEUED_READ_FACTOR * self.capacity.queued_read_blocks as f64;
+        Some(self.capacity.memory_blocks + (read_blocks - queued_blocks).max(0.0) as u64)
     }
-
-    /// Flex histories share what the other histories of all tenants leave of `blocks`.
-    fn limits(&self, table: &Table, blocks: u64) -> Limits {
-        let without_flex = |usage: &Usage| usage.wanted_blocks - usage.flex_blocks;
-        let left_blocks = blocks.saturating_sub(without_flex(&self.usage));
-        Limits {
-            blocks: self.share(table, blocks, without_flex),
-            with_flex_blocks: without_flex(&table.usage) + self.share(table, left_blocks, |usage| usage.flex_blocks),
-        }
-    }
-
-    /// A tenant's weighted max-min share of `blocks`: it also gets its part of what the others do not want.
-    fn share(&self, table: &Table, mut blocks: u64, wanted_blocks: fn(&Usage) -> u64) -> u64 {
-        let weight = |table: &Table| u64::from(table.weight.max(1));
-        let mut others: Vec<_> = self.tenants.values().filter(|other| !std::ptr::eq(*other, table)).collect();
-        others.sort_by_key(|other| wanted_blocks(&other.usage) / weight(other));
-        let mut weights: u64 = self.tenants.values().map(weight).sum();
-        for other in others {
-            let most = if planted(Bug::SessionsUnshared) { blocks } else { blocks.saturating_mul(weight(other)) / weights };
-            blocks -= wanted_blocks(&other.usage).min(most);
-            weights -= weight(other);
-        }
-        blocks
-    }
-}
-
-const fn entry_blocks(room_blocks: u64) -> u64 {
-    room_blocks.saturating_mul(ENTRY_PERCENT) / 100
 }

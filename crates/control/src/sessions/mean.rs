@@ -7,19 +7,19 @@ const SAMPLES_MAX: u32 = 128;
 pub(super) struct Mean {
     /// 0 without samples.
     pub value: f64,
-    square: f64,
-    pub samples: u32,
+    /// The mean distance of a sample from it.
+    pub deviation: f64,
+    samples: u32,
 }
 
 impl Mean {
+    pub const fn is_empty(&self) -> bool {
+        self.samples == 0
+    }
+
     pub fn add(&mut self, sample: f64) {
         self.samples = SAMPLES_MAX.min(self.samples + 1);
         self.value += (sample - self.value) / f64::from(self.samples);
-        self.square += (sample * sample - self.square) / f64::from(self.samples);
-    }
-
-    /// The standard deviation.
-    pub(crate) fn deviation(&self) -> f64 {
-        (self.square - self.value * self.value).max(0.0).sqrt()
+        self.deviation += ((sample - self.value).abs() - self.deviation) / f64::from(self.samples);
     }
 }

@@ -4,24 +4,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use millrace_types::ids::BlockHash;
-use millrace_types::message::{SessionRank, SessionTurn, TOKENS_MAX};
+use millrace_types::message::{SessionRank, SessionTurn};
 
 use super::Prompt;
 use super::history::{History, PAUSE_MAX, Report, Source, Stage, prompt_blocks};
-use super::line::{Demand, Line};
 use super::mean::Mean;
 use super::sharing::Sharing;
 
-/// An idle history counts for the mean pause and three standard deviations, within these multiples of the mean.
-const KEPT_PAUSES: [f64; 2] = [1.25, 4.0];
-/// Short pauses end first. Until so many are known, a history counts for at least so many seconds.
-const FIRST_PAUSES: u32 = 8;
-const FIRST_KEEP_S: u32 = 8;
-/// An idle history counts for at least so many seconds beyond the mean pause, so that a stall of the proxy ends no session.
-const STALL_S: f64 = 2.0;
+/// An idle history counts for its tenant's mean pause and so many deviations, and for the seconds that a stall of the proxy may take.
+const KEPT_FACTOR: f64 = 3.0;
+const STALL_S: f64 = 3.0;
 
-/// Orders a tenant's histories. The history's number breaks ties.
-pub(crate) type Place = (SessionRank, u64);
+/// What an active history needs.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Demand {
+    pub blocks: u64,
+    /// A turn of it waits for room.
+    pub is_held: bool,
+}
 
 /// Sums over histories.
 #[derive(Clone, Copy, Debug, Default)]
@@ -36,27 +36,25 @@ pub(super) struct Usage {
     /// The blocks of the working set, without and with the histories that wait.
     pub blocks: u64,
     pub wanted_blocks: u64,
-    /// The part of `wanted_blocks` that is of the flex tier.
-    pub flex_blocks: u64,
-    squared_blocks: u64,
+    /// The part of the working set that has a turn running.
+    pub running_blocks: u64,
 }
 
 impl Usage {
     fn of(history: &History) -> Self {
-        let Report { record, rank, source, is_short, .. } = &history.last;
+        let Report { record, source, is_short, .. } = &history.last;
         let mut usage = Self { known: 1, local_requests: history.local_requests() as u64, ..Self::default() };
         if !history.is_active() {
             return usage;
         }
 
         usage.wanted_blocks = record.own_blocks.into();
-        usage.flex_blocks = if super::is_flex(*rank) { usage.wanted_blocks } else { 0 };
         if history.stage() != Stage::Held {
             usage.active = 1;
             usage.local = matches!(source, Source::Local(_)).into();
             usage.running = (history.stage() == Stage::Running && !is_short).into();
             usage.blocks = usage.wanted_blocks;
-            usage.squared_blocks = usage.blocks.min(TOKENS_MAX as u64).pow(2);
+            usage.running_blocks = usage.running * usage.blocks;
         }
         usage
     }
@@ -69,11 +67,6 @@ impl Usage {
         self.combine(other, u64::strict_sub);
     }
 
-    /// The mean size of the history that a block of the working set belongs to.
-    pub(crate) fn typical_blocks(&self) -> u64 {
-        self.squared_blocks / self.blocks.max(1)
-    }
-
     fn combine(&mut self, other: &Self, combine: fn(u64, u64) -> u64) {
         self.known = combine(self.known, other.known);
         self.local_requests = combine(self.local_requests, other.local_requests);
@@ -81,9 +74,8 @@ impl Usage {
         self.local = combine(self.local, other.local);
         self.running = combine(self.running, other.running);
         self.blocks = combine(self.blocks, other.blocks);
+        self.running_blocks = combine(self.running_blocks, other.running_blocks);
         self.wanted_blocks = combine(self.wanted_blocks, other.wanted_blocks);
-        self.flex_blocks = combine(self.flex_blocks, other.flex_blocks);
-        self.squared_blocks = combine(self.squared_blocks, other.squared_blocks);
     }
 }
 
@@ -95,13 +87,10 @@ pub(super) struct Table {
     pub pause_s: Mean,
     /// The seconds from a turn's admission to its end.
     pub turn_s: Mean,
-    /// The blocks that a turn adds to a long history.
-    pub growth: Mean,
     sharing: Sharing,
     histories: BTreeMap<u64, History>,
-    /// The active histories, and those of them whose turn waits.
-    line: Line,
-    held: BTreeSet<Place>,
+    /// The active histories, by their rank and their number.
+    line: BTreeMap<(SessionRank, u64), Demand>,
     /// The long history that had the last turn under each session id.
     by_id: BTreeMap<u64, u64>,
     /// By a block near the end, and the session id.
@@ -127,13 +116,13 @@ impl Table {
         self.histories.get(self.by_id.get(&client_id)?)
     }
 
-    /// The active histories, in the order in which they get room.
-    pub const fn line(&self) -> &Line {
-        &self.line
+    /// The active histories with their numbers, in the order in which they get room.
+    pub fn line(&self) -> impl Iterator<Item = (SessionRank, u64, Demand)> {
+        self.line.iter().map(|((rank, number), demand)| (*rank, *number, *demand))
     }
 
-    pub fn held(&self) -> impl Iterator<Item = Place> {
-        self.held.iter().copied()
+    pub fn stage(&self, number: u64) -> Option<Stage> {
+        self.histories.get(&number).map(History::stage)
     }
 
     /// See [`Sharing::shared_blocks`].
@@ -142,17 +131,15 @@ impl Table {
         self.sharing.shared_blocks(number, hashes, |other| self.histories.get(&other).is_some_and(has_room))
     }
 
-    /// How long an idle history counts. It does not count at all where pauses are long beside `refill`, the time that a node takes to
-    /// compute its whole pool: recomputing is then cheaper than keeping others waiting.
+    /// How long an idle history counts. `refill` is the time in which a node computes its whole pool. Keeping others from a history's
+    /// blocks for much longer than that costs more than computing it again.
     pub fn keep_s(&self, refill: Duration) -> u32 {
-        let [least, most] = KEPT_PAUSES;
-        let mean_s = self.pause_s.value;
-        if mean_s > most * refill.as_secs_f64().max(FIRST_KEEP_S.into()) {
-            return 0;
-        }
-        let least_s = if self.pause_s.samples < FIRST_PAUSES { FIRST_KEEP_S } else { 1 };
-        let keep_s = (mean_s + 3.0 * self.pause_s.deviation()).max(least * mean_s).min(most * mean_s).max(mean_s + STALL_S);
-        (keep_s.ceil() as u32).clamp(least_s, PAUSE_MAX.as_secs() as u32)
+        // Until a pause has been measured, it is taken to be a few seconds long.
+        let bound_s = KEPT_FACTOR * refill.as_secs_f64().max(STALL_S);
+        let long_pause_s =
+            if self.pause_s.is_empty() { KEPT_FACTOR * STALL_S } else { self.pause_s.value + KEPT_FACTOR * self.pause_s.deviation };
+        let keep_s = long_pause_s.min(bound_s) + STALL_S;
+        (keep_s as u32).min(PAUSE_MAX.as_secs() as u32)
     }
 
     pub(crate) fn idle_histories(&self) -> usize {
@@ -186,15 +173,12 @@ impl Table {
         self.insert(history);
     }
 
-    /// Notes the pause and the growth between two turns of a history.
+    /// Notes the pause between two turns of a history.
     fn measure(&mut self, history: &History, next: &Report) {
         let ended = if history.stage() == Stage::Idle { history.ended } else { next.at };
         let pause = next.at.saturating_duration_since(ended);
         if pause <= PAUSE_MAX {
             self.pause_s.add(pause.as_secs_f64());
-        }
-        if !history.last.is_short {
-            self.growth.add(prompt_blocks(&next.record).saturating_sub(prompt_blocks(&history.last.record)) as f64);
         }
     }
 
@@ -227,9 +211,7 @@ impl Table {
         }
 
         if history.is_active() {
-            let is_growing = history.stage() != Stage::Idle && !is_short;
-            self.line.insert((*rank, number), Demand { blocks: record.own_blocks.into(), growing: is_growing.into() });
-            self.held.extend(history.has_held_request().then_some((*rank, number)));
+            self.line.insert((*rank, number), Demand { blocks: record.own_blocks.into(), is_held: history.has_held_request() });
         }
         if let Some(deadline) = history.deadline() {
             self.by_deadline.insert((deadline, number));
@@ -256,10 +238,7 @@ impl Table {
             self.by_id.remove(&client_id);
         }
 
-        if history.is_active() {
-            self.line.remove((*rank, number));
-            assert_eq!(self.held.remove(&(*rank, number)), history.has_held_request(), "a waiting turn is listed");
-        }
+        assert_eq!(self.line.remove(&(*rank, number)).is_some(), history.is_active(), "an active history stands in line");
         if let Some(deadline) = history.deadline() {
             assert!(self.by_deadline.remove(&(deadline, number)), "a history is listed by its deadline");
         }

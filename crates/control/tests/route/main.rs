@@ -1,7 +1,6 @@
 //! Integration tests of the router.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-mod route_correct;
 mod route_deadline;
 mod route_groups;
 mod route_place;

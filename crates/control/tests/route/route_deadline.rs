@@ -1,6 +1,5 @@
 //! Which nodes decode and where each phase goes, for nodes whose step takes 10 ms, 0.1 ms for each sequence and 0.05 ms for each token.
 
-use millrace_control::route::correct::Correction;
 use millrace_control::route::deadline::{Goal, Outlook};
 use millrace_control::route::split::{Split, Splitter};
 use millrace_control::route::{Ask, Candidate, CostModel, NodeView, Query};
@@ -14,20 +13,8 @@ pub fn nodes(roles: &str, sequences: u32, link_bytes_per_s: u64) -> Vec<Candidat
     let node = |(at, letter): (u32, char)| {
         let role = if letter.eq_ignore_ascii_case(&'p') { Role::Prefill } else { Role::Decode };
         let load = Load { total_blocks: 10_000, free_blocks: 10_000, send_bytes_per_s: link_bytes_per_s, ..Load::default() };
-        let (inflight_tokens, inflight_pairs, inflight_sequences, correction) = (0, 0, 0, Correction::default());
         let (node, epoch, usable, prefix_blocks) = (NodeId(at), Epoch(1), true, 0);
-        let view = NodeView {
-            node,
-            role,
-            usable,
-            epoch,
-            load,
-            prefix_blocks,
-            inflight_tokens,
-            inflight_pairs,
-            inflight_sequences,
-            correction,
-        };
+        let view = NodeView { node, role, usable, epoch, load, prefix_blocks };
         let (mut node, mut report, mut work) = (Candidate::new(view), RoleReport::new(role, 1_000), Work::default());
         report.pinned = letter.is_uppercase();
         (work.times, work.sequences) = (StepTimes::linear(10_000, 100, 50), if at as usize == roles.len() { sequences } else { 0 });
@@ -170,7 +157,7 @@ fn a_sequence_that_fits_no_decoding_node_takes_the_next_unless_that_is_pinned() 
         nodes[1].work.iter_mut().for_each(|work| work.used_blocks = 9_990);
         outlook(nodes, 15, (4_000, 100))
     };
-    assert_eq!((plan(&full("pd")), full("pd").fits, full("Pd").fits), ((1, None), true, false));
+    assert_eq!((plan(&full("pd")), full("pd").obstacle.is_none(), full("Pd").obstacle.is_none()), ((1, None), true, false));
 }
 
 #[test]
@@ -181,7 +168,6 @@ fn a_prompt_waits_for_the_backlog_that_is_left() {
         nodes[0].work.iter_mut().for_each(|work| (work.backlog_us, work.late_backlog_us) = (400_000, 9_000_000));
         outlook(nodes, 50, (2_048, 10))
     };
-    assert!(!behind(0).starts_soon(false) && behind(150_000).starts_soon(false) && !behind(150_000).starts_soon(true));
     assert!(behind(150_000).decision.cost.ttft_us.abs_diff(250_000 + 112_400) < 10);
     assert_eq!(behind(400_000).safe_ttft_us(), behind(0).alone_us, "an idle node needs no margin");
 }
@@ -189,7 +175,7 @@ fn a_prompt_waits_for_the_backlog_that_is_left() {
 /// Nodes whose first has not timed a step, and has been sent `tokens`.
 fn with_untimed_node(roles: &str, tokens: u64) -> Vec<Candidate> {
     let mut nodes = nodes(roles, 0, 0);
-    (nodes[0].work, nodes[0].view.inflight_tokens) = (Some(Work::default()), tokens);
+    (nodes[0].work, nodes[0].view.load.queued_tokens) = (Some(Work::default()), tokens);
     nodes
 }
 

@@ -3,7 +3,6 @@
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
 use millrace_cluster::cluster::TIE_PERCENT;
-use millrace_control::route::correct::{Correction, Ratio};
 use millrace_control::route::hot::Hot;
 use millrace_control::route::reads::{self, TierView};
 use millrace_control::route::{Ask, Breakdown, Candidate, CostModel, Decision, NoPlace, NodeView, Query};
@@ -15,20 +14,8 @@ use proptest::prelude::*;
 fn node(id: u32, role: Role) -> NodeView {
     let load = Load { free_blocks: 1000, total_blocks: 1000, ..Load::default() };
     let (node, epoch) = (NodeId(id), Epoch(1));
-    let correction = Correction::default();
-    let (prefix_blocks, inflight_tokens, inflight_pairs, inflight_sequences) = (0, 0, 0, 0);
-    NodeView {
-        node,
-        role,
-        usable: true,
-        epoch,
-        load,
-        prefix_blocks,
-        inflight_tokens,
-        inflight_pairs,
-        inflight_sequences,
-        correction,
-    }
+    let prefix_blocks = 0;
+    NodeView { node, role, usable: true, epoch, load, prefix_blocks }
 }
 
 fn ask(tokens: u32, max_new: u32) -> Ask<'static> {
@@ -64,9 +51,9 @@ fn fetch_from_disk(own_blocks: u32, read_bytes_per_s: u64) -> (u32, u64) {
 
 #[test]
 fn a_fetch_pays_for_the_blocks_that_it_lacks_and_reads_any_disk_that_its_holder_would() {
-    // A block takes 16 ms to compute and 2 ms to send.
-    assert_eq!(fetch_from_disk(97, 100_000_000), (3, 30_000 + 6_000 + 2_000));
-    assert_eq!(fetch_from_disk(0, 50_000_000), (100, 2_000_000 + 200_000 + 2_000));
+    // A block takes 16 ms to compute and 2 ms to send, to which the router adds a fifth.
+    assert_eq!(fetch_from_disk(97, 100_000_000), (3, 30_000 + 7_200 + 2_000));
+    assert_eq!(fetch_from_disk(0, 50_000_000), (100, 2_000_000 + 240_000 + 2_000));
     assert_eq!(fetch_from_disk(0, 25_000_000), (0, 0));
 }
 
@@ -112,18 +99,12 @@ prop_compose! {
     }
 }
 
-fn any_ratio() -> impl Strategy<Value = Ratio> {
-    prop_oneof![2 => Just(Ratio::ONE), 1 => (0..10_000_u64).prop_map(Ratio::from_1024ths)]
-}
-
 prop_compose! {
     fn any_node()(
         role in prop_oneof![4 => Just(Role::Prefill), 4 => Just(Role::Decode), 1 => Just(Role::Admin)], usable in prop::bool::weighted(0.8),
-        load in any_load(), prefix_blocks in 0..80_u32, inflight_tokens in figure(3000), inflight_sequences in 0..5_u32,
-        inflight_pairs in figure(1_000_000), prefill in any_ratio(), handover in any_ratio(), step in any_ratio(),
+        load in any_load(), prefix_blocks in 0..80_u32,
     ) -> NodeView {
-        let (node, epoch, correction) = (NodeId(0), Epoch(1), Correction { prefill, handover, step });
-        NodeView { node, role, usable, epoch, load, prefix_blocks, inflight_tokens, inflight_pairs, inflight_sequences, correction }
+        NodeView { node: NodeId(0), role, usable, epoch: Epoch(1), load, prefix_blocks }
     }
 }
 
@@ -213,18 +194,6 @@ proptest! {
     }
 
     #[test]
-    fn refused_for_the_objective_means_that_no_plan_meets_it_and_an_idle_cluster_would(nodes in any_nodes(), ask in any_ask()) {
-        let slo = ask.slo.unwrap_or(Slo { ttft_us: 1, tpot_us: 1 });
-        match place(&nodes, &Ask { slo: Some(slo), ..ask }) {
-            Err(NoPlace::Overloaded { ttft_us, tpot_us, retry_after_us }) => {
-                prop_assert!(ttft_us > slo.ttft_us || tpot_us > slo.tpot_us);
-                prop_assert!(retry_after_us >= ttft_us.saturating_sub(slo.ttft_us));
-            }
-            refused => prop_assert_eq!(refused.is_ok(), place(&nodes, &Ask { slo: None, ..ask }).is_ok()),
-        }
-    }
-
-    #[test]
     fn a_decision_is_possible_explained_and_near_the_best(nodes in any_nodes(), ask in any_ask()) {
         let Ok(decision) = place(&nodes, &ask) else { return Ok(()) };
         let find = |id| nodes.iter().find(|n| n.node == id).unwrap();
@@ -300,17 +269,17 @@ fn the_cache_draws_and_the_queue_repels() {
     let found = place(&nodes, &ask(500, 100)).unwrap();
     assert_eq!((found.prefill, found.decode, found.prefill_cached_blocks), (NodeId(2), Some(NodeId(3)), 20));
     assert_eq!(found.cost.prefill_us, 180_000, "180 tokens at the default millisecond");
-    nodes[1].inflight_tokens = 400; // more than the cache saves: a hot prefix spreads
+    nodes[1].load.queued_tokens = 400; // more than the cache saves: a hot prefix spreads
     assert_eq!(chosen(&nodes, &ask(500, 100)).0, 1);
 }
 
 #[test]
-fn decode_nodes_share_sequences_also_within_a_heartbeat() {
+fn decode_nodes_share_sequences() {
     let mut nodes = [node(1, Role::Prefill), node(2, Role::Decode), node(3, Role::Decode)];
     nodes[1].load.running = 12;
     nodes[2].load.running = 10;
     assert_eq!(chosen(&nodes, &ask(500, 200)), (1, Some(3)));
-    nodes[2].inflight_sequences = 9;
+    nodes[2].load.running += 9;
     assert_eq!(chosen(&nodes, &ask(500, 200)), (1, Some(2)));
     nodes[1].load.free_blocks = 3; // full: sequences must end first
     assert_eq!(chosen(&nodes, &ask(500, 200)), (1, Some(3)));
@@ -325,8 +294,6 @@ fn attention_makes_the_second_half_of_a_long_prompt_dearer() {
     assert_eq!(us(&nodes), 3_200_000 + 3200 * 3200 / 2);
     nodes[0].prefix_blocks = 100;
     assert_eq!(us(&nodes), 1_600_000 + (3200 * 3200 - 1600 * 1600) / 2, "three quarters of the pairs are in it");
-    nodes[0].correction.prefill = Ratio::from_1024ths(2048);
-    assert_eq!(us(&nodes), 2 * (1_600_000 + (3200 * 3200 - 1600 * 1600) / 2));
 }
 
 #[test]
@@ -349,7 +316,7 @@ fn a_hot_prefix_is_copied_while_its_holder_is_busy_and_not_before() {
 #[test]
 fn who_needs_what_a_node_is_computing_goes_there() {
     let mut nodes = [node(1, Role::Prefill), node(2, Role::Prefill), node(3, Role::Decode)];
-    (nodes[0].inflight_tokens, nodes[1].inflight_tokens) = (512, 300); // the first 24 blocks of the same, and something else
+    (nodes[0].load.queued_tokens, nodes[1].load.queued_tokens) = (512, 300); // the first 24 blocks of the same, and something else
     nodes[2].load.running = 20;
     let ask = Ask { hot: Some(Hot { blocks: 24, requests: 40 }), ..ask(32 * 16, 100) };
     assert_eq!(chosen(&nodes, &ask).0, 2);
@@ -389,38 +356,23 @@ fn what_cannot_be_placed_says_why() {
     let too_big = place(&nodes, &ask(16_000, 20));
     assert_eq!(too_big, Err(NoPlace::TooBig { need_blocks: 1001, largest_blocks: 1000 }));
     assert!(place(&nodes, &ask(16_000, 1)).is_ok(), "the last token's KV is never kept");
-    nodes.iter_mut().for_each(|n| n.load.queued_tokens = 9_500);
-    let slo = Some(Slo { ttft_us: 2_000_000, tpot_us: 50_000 });
-    assert!(place(&nodes, &Ask { slo, ..ask(500, 100) }).is_ok(), "nothing is measured: nothing is foretold");
-    nodes.iter_mut().for_each(|n| n.load.prefill_ns_per_token = 1_000_000);
-    let late = place(&nodes, &Ask { slo, ..ask(500, 100) });
-    assert_eq!(late, Err(NoPlace::Overloaded { ttft_us: 10_000_000, tpot_us: 21_000, retry_after_us: 8_000_000 }));
-    assert!(place(&nodes, &Ask { slo, ..ask(2500, 100) }).is_ok(), "too long for the objective on an idle node too");
-    nodes.iter_mut().for_each(|n| (n.load.queued_tokens, n.load.running) = (0, 10));
-    let slow = place(&nodes, &Ask { slo: slo.map(|slo| Slo { tpot_us: 20_500, ..slo }), ..ask(500, 100) });
-    let ends_us = 256 * 20_000 / 10; // one of ten
-    assert_eq!(slow, Err(NoPlace::Overloaded { ttft_us: 500_000, tpot_us: 21_000, retry_after_us: ends_us }));
     nodes.iter_mut().for_each(|n| n.usable = false);
     assert_eq!(place(&nodes, &ask(10, 10)), Err(NoPlace::NoNodes));
 }
 
 #[test]
-fn an_answer_goes_where_all_of_it_fits_and_else_wherever_it_can_begin() {
+fn a_large_max_tokens_rules_out_no_pool() {
     let mut nodes = [node(1, Role::Prefill), node(2, Role::Decode), node(3, Role::Decode)];
     nodes[1].load.running = 30;
-    assert_eq!(chosen(&nodes, &ask(500, 100_000)), (1, Some(3)), "no pool holds so much: the load decides");
-    (nodes[0].load.total_blocks, nodes[0].load.free_blocks) = (7000, 7000);
-    assert_eq!(chosen(&nodes, &ask(500, 100_000)), (1, Some(3)), "nor does any that decodes");
     (nodes[1].load.total_blocks, nodes[1].load.free_blocks) = (7000, 7000);
-    assert_eq!(chosen(&nodes, &ask(500, 100_000)), (1, Some(2)));
-    assert_eq!(chosen(&nodes, &ask(500, 15_000)), (1, Some(3)));
+    assert_eq!([100, 100_000].map(|max_new| chosen(&nodes, &ask(500, max_new))), [(1, Some(3)); 2]);
 }
 
 #[test]
 fn only_the_tail_of_a_transfer_counts() {
     let nodes = [node(1, Role::Prefill), node(2, Role::Decode)];
     let tail_us = |ask: &Ask| cost(&nodes, ask, NodeId(1), Some(NodeId(2))).unwrap().tail_us;
-    let block_ns = 368_640 * 2; // at the default 500 MB/s; all 32 take 23.6 ms, while the prompt takes half a second
+    let block_ns = 368_640 * 12 / 5; // at the default 500 MB/s, with headroom; all 32 take 28 ms, while the prompt takes half a second
     assert_eq!(tail_us(&ask(500, 100)), 32 * block_ns / 1000 / 30 + 2_000);
     let slow = Ask { block_bytes: 368_640 * 100, layers: 1, ..ask(500, 100) };
     assert_eq!(tail_us(&slow), 32 * block_ns / 10 + 2_000, "one layer: nothing to hide behind");
@@ -446,18 +398,6 @@ fn an_idle_node_waits_for_nothing_when_the_expected_answer_exceeds_its_pool() {
         let cost = place(&[only], &Ask { slo, ..ask(200, 300) }).unwrap().cost;
         assert_eq!((cost.wait_us, cost.ttft_us), (0, cost.prefill_us));
         only.load = Load { running: 1, free_blocks: 0, evictable_blocks: 0, ..only.load };
-        assert!(matches!(place(&[only], &Ask { slo, ..ask(200, 300) }), Err(NoPlace::Overloaded { .. })));
-    }
-}
-
-proptest! {
-    #[test]
-    fn an_idle_cluster_refuses_nothing_for_its_slo(mut nodes in any_nodes(), ask in any_ask()) {
-        for node in &mut nodes {
-            node.load = Load { queued_tokens: 0, queued_pairs: 0, running: 0, waiting: 0, ..node.load };
-            (node.inflight_tokens, node.inflight_pairs, node.inflight_sequences) = (0, 0, 0);
-        }
-        let refused = matches!(place(&nodes, &ask), Err(NoPlace::Overloaded { .. }));
-        prop_assert!(!refused);
+        assert!(place(&[only], &Ask { slo, ..ask(200, 300) }).unwrap().cost.wait_us > 0);
     }
 }

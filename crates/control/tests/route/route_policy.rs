@@ -4,7 +4,6 @@
 
 use std::collections::BTreeSet;
 
-use millrace_control::route::correct::Correction;
 use millrace_control::route::policy::{Fallback, Policy};
 use millrace_control::route::{Ask, Candidate, CostModel, NoPlace, NodeView, Query};
 use millrace_types::ids::{Epoch, NodeId};
@@ -18,10 +17,6 @@ fn node(id: u32, role: Role, queued_tokens: u64, running: u32, prefix_blocks: u3
         epoch: Epoch(1),
         load: Load { free_blocks: 1000, total_blocks: 1000, queued_tokens, running, ..Load::default() },
         prefix_blocks,
-        inflight_tokens: 0,
-        inflight_pairs: 0,
-        inflight_sequences: 0,
-        correction: Correction::default(),
     }
 }
 

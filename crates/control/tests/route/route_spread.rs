@@ -1,7 +1,6 @@
 //! A hot prefix over eight prefill nodes, in a simulation of arrivals: the hits stay many, and the queue stays shorter than without the term
 //! for copies.
 
-use millrace_control::route::correct::Correction;
 use millrace_control::route::hot::HotPrefixes;
 use millrace_control::route::{Ask, Candidate, CostModel, NodeView, Query};
 use millrace_types::ids::{BlockHash, Epoch, NodeId, Time};
@@ -98,10 +97,6 @@ fn views(nodes: &[Node], now_us: u64, hot: bool) -> Vec<NodeView> {
         epoch: Epoch(1),
         load,
         prefix_blocks,
-        inflight_tokens: 0,
-        inflight_pairs: 0,
-        inflight_sequences: 0,
-        correction: Correction::default(),
     };
     let prefill = |(id, node): (u32, &Node)| {
         let queued_tokens = node.free_at_us.saturating_sub(now_us) * 1000 / NS_PER_TOKEN;

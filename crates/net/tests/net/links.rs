@@ -12,13 +12,13 @@ use millrace_net::endpoint::{CONNECTIONS_OF_PEER_MAX, ConnectError, Endpoint, En
 use millrace_net::link::{ClosedKind, LINK_QUEUE_BYTES_MAX, Link, LinkError};
 use millrace_net::shutdown::Shutdown;
 use millrace_types::ids::{AttemptId, Epoch, NodeId, RequestId};
-use millrace_types::message::{Frame, Load, Role};
+use millrace_types::message::{Frame, Load, NodeReport, Role};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::sync::{mpsc, watch};
 
 fn heartbeat(n: u64) -> Frame {
-    Frame::Heartbeat { node: NodeId(1), epoch: Epoch(n), load: Load::default() }
+    Frame::NodeReport(NodeReport::new((NodeId(1), Epoch(n)), Role::Decode, Load::default()))
 }
 
 fn cancel(n: u16) -> Frame {

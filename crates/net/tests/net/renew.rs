@@ -8,7 +8,7 @@ use millrace_net::pki::{Identity, Leaf, PkiError};
 use millrace_net::renew::keep_renewed;
 use millrace_net::shutdown::Shutdown;
 use millrace_types::ids::{Epoch, NodeId};
-use millrace_types::message::{Frame, Load, Role};
+use millrace_types::message::{Frame, Load, NodeReport, Role};
 
 /// One handshake from `a` to `b`, both ends.
 async fn handshake(a: &Endpoint, b: &Endpoint) -> (Connection, Connection) {
@@ -46,7 +46,7 @@ async fn new_files_are_taken_and_open_links_stay() {
     .await
     .expect("both sides show their new certificates");
     // Only what a role may say passes, so this goes from the node.
-    let beat = Frame::Heartbeat { node: NodeId(1), epoch: Epoch(1), load: Load::default() };
+    let beat = Frame::NodeReport(NodeReport::new((NodeId(1), Epoch(1)), Role::Decode, Load::default()));
     up.send_frame(&beat).unwrap();
     assert_eq!(down_in.receive().await, Some(beat), "the old link is as it was");
     stop.begin("enough");

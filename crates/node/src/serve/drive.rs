@@ -394,9 +394,9 @@ impl Drive {
 
     fn send(&self, no: LinkNo, mut frame: Frame) {
         log_step(&frame);
-        if let Frame::Heartbeat { load, .. } = &mut frame {
+        if let Frame::NodeReport(report) = &mut frame {
             // Only the process knows.
-            load.resident_bytes_max = resident_bytes_max();
+            report.load.resident_bytes_max = resident_bytes_max();
         }
         if let (Frame::NodeDetails(details), Some(link)) = (&mut frame, self.links.get(&no)) {
             details.rtt_us = link.min_rtt().as_micros() as u64;
@@ -427,7 +427,7 @@ impl Drive {
             NodeOutput::Send(no, mut frame) => {
                 match &mut frame {
                     Frame::ScoredToken(scored) => scored.engine_us = self.engine_time.take(scored.token.attempt),
-                    Frame::Work(work, _) => self.engine_time.set_times(work.times),
+                    Frame::NodeReport(report) => self.engine_time.set_times(report.work.times),
                     _ => {}
                 }
                 self.send(no, frame);

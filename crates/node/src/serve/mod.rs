@@ -145,7 +145,7 @@ impl Config {
             step_timeout_us: self.step_timeout_us,
             shutdown_timeout_us: self.shutdown_timeout_us,
             checks_engine: true,
-            roles: Some(self.roles),
+            roles: self.roles,
             zone: self.zone,
         });
 

@@ -41,12 +41,19 @@ pub struct Opened {
     pub positions: usize,
 }
 
-/// What the process had resident at most, bytes; 0 where the system does not tell. One small file is read.
+/// What the process had resident at most, bytes; 0 where the system does not tell. Reports ask often, so it is read once a second.
 pub(super) fn resident_bytes_max() -> u64 {
+    thread_local!(static LAST: std::cell::Cell<Option<(std::time::Instant, u64)>> = const { std::cell::Cell::new(None) });
+    if let Some((_, bytes)) = LAST.get().filter(|(read, _)| read.elapsed().as_secs() == 0) {
+        return bytes;
+    }
+
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
     let kib = line.and_then(|line| line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok());
-    kib.unwrap_or(0).saturating_mul(1024)
+    let bytes = kib.unwrap_or(0).saturating_mul(1024);
+    LAST.set(Some((std::time::Instant::now(), bytes)));
+    bytes
 }
 
 /// Runs a node until it is told to stop. When it serves, it prints `ready {…}` on standard output; everything else is log.

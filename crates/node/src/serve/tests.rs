@@ -88,11 +88,11 @@ async fn the_last_word_of_a_node_that_is_stopped_arrives() {
         while let Some(message) = messages.receive().await {
             match message {
                 Frame::Join(_) => link.send_frame(&Frame::Joined { node: NodeId(1), epoch: Epoch(2) }).unwrap(),
-                Frame::Heartbeat { .. } => shutdown.begin("it is a member"),
+                Frame::NodeReport(_) => shutdown.begin("it is a member"),
                 _ => {}
             }
             // Reports may follow the goodbye.
-            if matches!(message, Frame::Join(_) | Frame::Heartbeat { .. } | Frame::Drain { .. } | Frame::Leave { .. }) {
+            if matches!(message, Frame::Join(_) | Frame::Drain { .. } | Frame::Leave { .. }) {
                 last = Some(message);
             }
         }

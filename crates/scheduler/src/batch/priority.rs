@@ -39,7 +39,11 @@ impl Sequence {
     }
 
     pub(super) fn outranks(&self, other: &Self) -> bool {
-        if self.owner == other.owner { self.priority < other.priority } else { self.priority.granted < other.priority.granted }
+        if self.owner != other.owner {
+            return self.priority.granted < other.priority.granted;
+        }
+        // Being light gives a request no rank within its own tenant.
+        (self.granted_priority, self.priority.own) < (other.granted_priority, other.priority.own)
     }
 
     pub(super) const fn is_protected(&self) -> bool {
@@ -69,6 +73,28 @@ impl Batch {
     /// Those in one phase, the most urgent first. O(sequences) while their priorities are equal.
     pub(super) fn by_priority(&self, phase: Phase) -> Vec<(Rank, &Sequence)> {
         sort_by_priority(self.in_phase(phase).collect())
+    }
+
+    /// The running sequences, so that the last is the first to be preempted. Among tenants, that is one of the tenant which now
+    /// holds the most blocks for its weight.
+    fn by_standing(&self) -> Vec<(Rank, &Sequence)> {
+        let mut order = self.by_priority(Phase::Running);
+        let mut held_blocks = BTreeMap::new();
+        for (_, sequence) in &order {
+            *held_blocks.entry((sequence.owner, sequence.is_flex())).or_insert(0) += sequence.table.len() as u64;
+        }
+
+        let share = |s: &Sequence| (held_blocks[&(s.owner, s.is_flex())] << 10) / self.weights.of(s.owner);
+        order.sort_by_cached_key(|(_, sequence)| (sequence.priority.granted, share(sequence)));
+        order
+    }
+
+    /// A light sequence that has begun to decode is like any other, so a burst of them cannot keep a rank that it no longer has.
+    pub(super) fn end_light_starts(&mut self) {
+        for sequence in self.sequences.values_mut().filter(|s| s.is_light && s.phase == Phase::Running && s.pending() <= 1) {
+            sequence.is_light = false;
+            sequence.priority.granted = sequence.granted_priority;
+        }
     }
 
     /// Whose turn it is to be admitted, of those that wait for no twin, adapter or job of their tenant.
@@ -118,7 +144,7 @@ impl Batch {
 
     fn victim_for(&self, head: Rank) -> Option<Rank> {
         let head = self.sequences.get(&head).filter(|_| self.head() == Some(head))?;
-        let mut victims = self.by_priority(Phase::Running);
+        let mut victims = self.by_standing();
         victims.retain(|(_, s)| !s.sends() && !s.is_protected() && head.outranks(s));
         let (victim, sequence) = victims.last()?;
         (!sequence.in_flight && self.fits_without(head, victims.iter().map(|(rank, _)| *rank).collect())).then_some(*victim)
@@ -139,7 +165,7 @@ impl Batch {
 
     /// Preempts the least urgent sequence, because one lacks room to grow. `false` if that has to wait for the end of a step.
     pub(super) fn preempt_for_growth(&mut self) -> bool {
-        let mut order = self.by_priority(Phase::Running);
+        let mut order = self.by_standing();
         order.retain(|(_, s)| !s.sends() || planted(Bug::PreemptSent));
         let last = *order.last().expect("only a sequence that decodes here grows, and it may go itself");
         // A protected sequence is no longer passed by the younger ones that outrank it.

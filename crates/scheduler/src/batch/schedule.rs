@@ -41,6 +41,7 @@ impl Batch {
 
         // Running sequences get the blocks for their newest tokens first, so that no admission takes what an answer needs to go on.
         // A background prompt gives its blocks up before anyone is preempted for them.
+        self.end_light_starts();
         self.check_background_room();
         self.grow();
 

@@ -124,6 +124,10 @@ pub(super) struct Sequence {
     published: usize,
 
     pub priority: Priority,
+    /// The granted priority of its assignment. `priority` is more urgent while it is light.
+    pub granted_priority: i32,
+    /// It continues a session.
+    pub is_turn: bool,
     /// See [`Assignment::light`].
     pub is_light: bool,
     /// When the sequence arrived, or was last preempted.
@@ -201,6 +205,8 @@ impl Sequence {
                 short_answer_tokens.min(ticket.sampling.max_new.saturating_sub(ticket.delivered())),
             ),
             priority: Priority { granted: if light { granted_priority.min(-1) } else { granted_priority }, own: priority },
+            granted_priority,
+            is_turn: false,
             is_light: light,
             is_background,
             background_first_new: 0,

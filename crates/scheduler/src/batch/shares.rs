@@ -1,20 +1,18 @@
-//! How tenants and tiers share a node's steps, and what gateways need to know of that.
+//! How tenants and tiers share a node's steps.
 //!
 //! A prompt's chunk lengthens the step of every sequence that decodes beside it. A TPOT SLO bounds that for the sequences that have one.
-//! For the others, the weights do: with equal weights, another tenant's prompts at most double a step.
+//! For the others, the weights do: with equal weights, each other tenant's prompts add at most the time of decoding.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
 use millrace_types::identity::Owner;
-use millrace_types::ids::Time;
-use millrace_types::message::WorkParts;
 use millrace_types::message::{StepCurve, StepShape};
 use millrace_types::planted::{Bug, planted};
 use millrace_types::search::largest;
 use millrace_types::slo::TPOT_AIM;
 
-use super::sequence::{Phase, Sequence};
+use super::sequence::Sequence;
 use super::{Batch, Rank};
 use crate::weights::Weights;
 
@@ -27,6 +25,8 @@ pub(super) struct PromptShare {
     decode_us: Option<f64>,
     /// The tenants whose decoding sequences have no TPOT SLO.
     decoding: BTreeSet<Owner>,
+    /// The tenants that have a chunk in the step.
+    prefilling: BTreeSet<Owner>,
     /// What the first chunk gets in any case, so that every prompt advances.
     sure_tokens: usize,
 }
@@ -35,17 +35,18 @@ impl PromptShare {
     /// The most tokens, up to `most`, that a prompt may add to the step.
     pub(super) fn tokens_max(&self, prompt: &Sequence, most: usize, weights: &Weights) -> usize {
         let rivals = self.decoding.iter().filter(|owner| prompt.is_flex() || **owner != prompt.owner);
-        let rivals_weight: u64 = rivals.map(|owner| weights.of(*owner)).sum();
+
         // A light tenant is below its share of the cluster.
-        if rivals_weight == 0 || prompt.is_light {
-            return most;
-        }
+        let Some(rival_weight) = rivals.map(|owner| weights.of(*owner)).max().filter(|_| !prompt.is_light) else { return most };
 
         // Under a flood, no step would ever be without prompts.
         let Some(decode_us) = self.decode_us else { return 0 };
 
-        let own_weight = if prompt.is_flex() { 0 } else { weights.of(prompt.owner) };
-        let limit_us = decode_us * (1.0 + own_weight as f64 / rivals_weight as f64);
+        // All decoding sequences share one step, so many tenants' need no more time than the heaviest one's.
+        let others = self.prefilling.iter().filter(|owner| **owner != prompt.owner);
+        let prompts_weight: u64 =
+            if prompt.is_flex() { 0 } else { others.chain([&prompt.owner]).map(|owner| weights.of(*owner)).sum() };
+        let limit_us = decode_us * (1.0 + prompts_weight as f64 / rival_weight as f64);
         let fits = |tokens| tokens == 0 || self.curve.step_us(self.shape.with_chunk(prompt.computed, tokens)) <= limit_us;
         largest(most, fits).max(self.sure_tokens.min(most))
     }
@@ -53,6 +54,7 @@ impl PromptShare {
     pub(super) fn add(&mut self, prompt: &Sequence, tokens: usize) {
         self.shape = self.shape.with_chunk(prompt.computed, tokens);
         self.sure_tokens = 0;
+        self.prefilling.insert(prompt.owner);
     }
 }
 
@@ -73,7 +75,7 @@ impl Batch {
         let hidden_tokens = (curve.corner_tokens() - shape.sequences) as usize;
         let sure_tokens = hidden_tokens.max(self.config.block_tokens.into());
         let decode_us = self.pace.knows_decode.then(|| curve.step_us(shape));
-        Some(PromptShare { curve, shape, decode_us, decoding: owners, sure_tokens })
+        Some(PromptShare { curve, shape, decode_us, decoding: owners, prefilling: BTreeSet::new(), sure_tokens })
     }
 
     /// Leaves out the flex sequences that would cost other work its SLO. They keep their blocks, and decode in a later step.
@@ -97,46 +99,5 @@ impl Batch {
             shape.sequences -= 1.0;
             shape.context -= self.sequences[&rank].computed as f64;
         }
-    }
-
-    /// The sequences that [`Self::work`] counts.
-    pub(super) fn reported(&self) -> impl Iterator<Item = &Sequence> {
-        self.sequences.values().filter(|s| s.is_live() && !s.awaits_adapter() && !s.is_background)
-    }
-
-    /// O(sequences, and the blocks of those that wait).
-    pub(crate) fn work_parts(&self) -> WorkParts {
-        let mut parts = WorkParts::default();
-        let mut awaited = BTreeSet::new();
-        for sequence in self.reported() {
-            // A prompt whose KV is being sent is never preempted.
-            if sequence.is_flex() && !sequence.sends() {
-                let is_waiting = sequence.phase == Phase::Waiting;
-                let cached_blocks = if is_waiting { self.done_tokens(sequence) / sequence.block_tokens } else { 0 };
-                parts.flex_sequences += 1;
-                parts.flex_tokens += sequence.tokens.len() as u64;
-                parts.flex_blocks += (sequence.blocks() - cached_blocks) as u32;
-            } else if sequence.phase == Phase::Waiting {
-                let hits = sequence.names[..self.hits_max(sequence)].iter().map_while(|name| self.pool.resident(name));
-                awaited.extend(hits.map(|block| block.at.slot).filter(|slot| self.pool.refs(*slot) == 0));
-            }
-        }
-        parts.awaited_blocks = awaited.len() as u32;
-        parts.tpot_slo_us = self.reported().filter(|s| !s.sends()).map(|s| s.slo.tpot_us).filter(|us| *us > 0).min().unwrap_or(0);
-        parts
-    }
-
-    /// The share of the sequences' blocks that has passed a reservation of so many blocks, made at that time.
-    pub(crate) fn passed_permille(&self, made: Time, reserved_blocks: u32) -> u32 {
-        let (mut passed_blocks, mut all_blocks) = (0, 0);
-        for sequence in self.reported().filter(|s| !s.is_flex()) {
-            // A large request that was already waiting has only taken its turn. Smaller ones must not stop for all of its answer.
-            let was_in_line = sequence.slo.requested <= made && 2 * sequence.blocks() >= reserved_blocks as usize;
-            if sequence.prefill.arrived > made && !was_in_line {
-                passed_blocks += sequence.blocks();
-            }
-            all_blocks += sequence.blocks();
-        }
-        (1000 * passed_blocks).div_ceil(all_blocks.max(1)) as u32
     }
 }

@@ -78,7 +78,7 @@ impl Node {
         if self.gateways.contains_key(&attempt) {
             return self.on_reopen(link, attempt);
         }
-        self.reports.note_change();
+        self.note_arrival(attempt, ticket.gateway);
         self.gateways.insert(attempt, ticket.gateway);
         self.asking.insert(
             attempt,

@@ -44,10 +44,10 @@ impl Node {
             Frame::Ping => {}
             Frame::Replicas(list) => self.effects.push_back(NodeOutput::Replicas(replica, list)),
             Frame::Standby(is_standby) => self.on_standby(is_standby),
-            Frame::ReportWork => self.on_work_asked(replica, link),
-            Frame::ReportCacheUse => self.on_cache_use_asked(replica, link),
-            Frame::QueuedTurns(turns) => self.relay_turns(turns),
-            Frame::QueueReport(report) => self.on_queue_report(replica, link, report),
+            Frame::ReportCacheUse => self.on_cache_use_asked(replica),
+            Frame::TenantWeights(weights) => self.on_weights(&weights),
+            Frame::Expect(attempt, tokens) => self.on_expect(replica, attempt, tokens),
+            Frame::QueueReport(report) => self.on_queue_report(replica, report),
             other => self.on_tier_frame(link, other),
         }
     }
@@ -59,6 +59,7 @@ impl Node {
             return;
         }
         self.not_yet.clear();
+        self.reports.hasten();
         self.note(Note::Joined(node, epoch));
         self.effects.push_back(NodeOutput::Greet(node, epoch));
         self.effects.extend(self.peers.by_link.keys().map(|link| NodeOutput::Close(*link, "this node has joined anew")));
@@ -98,7 +99,7 @@ impl Node {
         if assignment.is_background {
             return self.batch.feed(self.now, SchedulerInput::Add(assignment));
         }
-        self.reports.note_change();
+        self.note_arrival(attempt, replica);
         self.loads.begin_attempt(self.now, attempt);
         if split {
             self.splitting.insert(attempt, assignment.clone());
@@ -125,6 +126,7 @@ impl Node {
             self.sessions.dropped(attempt);
         }
         self.keep_report(attempt);
+        self.sharing.stop_expecting(attempt);
         self.gateways.remove(&attempt);
         self.splitting.remove(&attempt);
         if self.batch.knows(attempt) || self.leaving.contains_key(&attempt) {

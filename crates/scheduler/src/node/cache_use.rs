@@ -1,28 +1,22 @@
-//! Reports how full the cache is, what it has lost, and the turns of its sessions, to the gateways that ask for it.
+//! The cache's part of a node's report: how full it is, what it has lost, and the turns of its sessions.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::iter::from_fn;
 
-use millrace_types::ids::LinkNo;
 use millrace_types::ids::{ReplicaId, Time};
-use millrace_types::message::{CacheLoad, CacheUse, Frame, QueuedTurn};
+use millrace_types::message::{CacheLoad, CacheUse, QueuedTurn};
 
+use super::Node;
 use super::ages::Ages;
-use super::sessions::SessionKey;
+use super::sessions::{SessionKey, Sessions};
 use super::traffic::TrafficMeter;
-use super::{Node, NodeOutput};
 use crate::tier::{Medium, Store};
-
-/// The time between two reports: after a turn has begun or ended or a block was lost, and otherwise.
-const CHANGED_US: u64 = 10_000;
-const UNCHANGED_US: u64 = 500_000;
 
 #[derive(Debug, Default)]
 pub(super) struct CacheUseReports {
-    /// Each gateway's link, and the sessions that it has yet to hear of.
-    links: BTreeMap<ReplicaId, (LinkNo, BTreeSet<SessionKey>)>,
-    sent: Time,
+    /// Each gateway that has asked for them, and the sessions that it has yet to hear of.
+    unreported: BTreeMap<ReplicaId, BTreeSet<SessionKey>>,
     /// The turns of a gateway's queue that the next report relays.
     queued_turns: Vec<QueuedTurn>,
     /// When the running turns were last repeated.
@@ -36,93 +30,89 @@ pub(super) struct CacheUseReports {
 
 impl CacheUseReports {
     pub(super) fn note_change(&mut self, key: SessionKey) {
-        for (_, unreported) in self.links.values_mut() {
+        for unreported in self.unreported.values_mut() {
             unreported.insert(key);
         }
     }
 
-    /// Makes a report due in this turn.
-    pub(super) fn hasten(&mut self) {
-        self.sent = Time(0);
-    }
-
     pub(super) fn forget(&mut self, replica: ReplicaId) {
-        self.links.remove(&replica);
-    }
-
-    /// Reports without a change are left to the turns that heartbeats cause.
-    pub(super) fn deadline(&self, has_losses: bool) -> Option<Time> {
-        let has_news = self.links.values().any(|(_, unreported)| !unreported.is_empty() || has_losses);
-        has_news.then(|| self.sent.after(CHANGED_US))
+        self.unreported.remove(&replica);
     }
 
     pub(super) fn is_asked_for(&self) -> bool {
-        !self.links.is_empty()
+        !self.unreported.is_empty()
+    }
+
+    /// What all gateways hear, with the sessions that this one has yet to hear of. `None` if it has not asked.
+    pub(super) fn for_gateway(
+        &mut self,
+        now: Time,
+        replica: ReplicaId,
+        common: &CacheUse,
+        sessions: &Sessions,
+    ) -> Option<CacheUse> {
+        let unreported = self.unreported.get_mut(&replica)?;
+        let mut report = common.clone();
+        for key in from_fn(|| unreported.pop_first()).take(CacheUse::TURNS_MAX - common.sessions.len()) {
+            sessions.add_to_report(now, key, &mut report);
+        }
+        Some(report)
     }
 }
 
 impl Node {
-    pub(super) fn on_cache_use_asked(&mut self, replica: ReplicaId, link: LinkNo) {
-        self.cache_use.links.insert(replica, (link, self.sessions.keys().collect()));
-        self.cache_use.hasten();
+    pub(super) fn on_cache_use_asked(&mut self, replica: ReplicaId) {
+        self.cache_use.unreported.insert(replica, self.sessions.keys().collect());
+        self.reports.hasten();
     }
 
     /// Gateways have no links for one another's queues, so a node passes them on.
     pub(super) fn relay_turns(&mut self, turns: Vec<QueuedTurn>) {
-        self.cache_use.queued_turns = turns;
-        self.send_cache_use();
+        if !turns.is_empty() {
+            self.cache_use.queued_turns = turns;
+            self.send_report();
+        }
     }
 
-    /// O(active sessions), if a report is due.
-    pub(super) fn report_cache_use(&mut self) {
-        let due = self.cache_use.deadline(self.stores.has_losses()).unwrap_or(self.cache_use.sent.after(UNCHANGED_US));
-        // Gateways must hear that a clean stop has written everything, or they would blame it for later misses.
-        let is_flushed = self.stopping.is_some() && self.stores.is_all_written() && !self.cache_use.was_all_written;
-        if self.cache_use.is_asked_for() && (self.now >= due || is_flushed) {
-            self.send_cache_use();
-        }
+    /// Whether a turn has begun or ended, or a block was lost.
+    pub(super) fn has_cache_news(&self) -> bool {
+        self.cache_use.unreported.values().any(|unreported| !unreported.is_empty() || self.stores.has_losses())
+    }
+
+    /// Gateways must hear that a clean stop has written everything, or they would blame it for later misses.
+    pub(super) fn has_just_flushed(&self) -> bool {
+        self.cache_use.is_asked_for() && self.stopping.is_some() && self.stores.is_all_written() && !self.cache_use.was_all_written
     }
 
     /// A gateway explains a miss at the first token, so it has to hear of the losses before that.
     pub(super) fn report_losses_now(&mut self) {
         if self.cache_use.is_asked_for() && self.stores.has_losses() {
-            self.send_cache_use();
+            self.send_report();
         }
     }
 
-    fn send_cache_use(&mut self) {
-        self.cache_use.sent = self.now;
+    /// What every gateway is to hear now; `None` if none has asked. O(active sessions).
+    pub(super) fn cache_use(&mut self) -> Option<CacheUse> {
+        if !self.cache_use.is_asked_for() {
+            return None;
+        }
         if self.now.since(self.cache_use.repeated) >= CacheUse::REPEAT_US / 2 {
             self.cache_use.repeated = self.now;
             for key in self.sessions.running() {
                 self.cache_use.note_change(key);
             }
         }
-        let load = self.cache_load();
-        let shared_capacity_blocks = self.stores.store(Medium::Shared).map_or(0, Store::capacity_blocks);
-        let storage_faults = Vec::from_iter(self.stores.iter().flat_map(|store| store.faults(self.now)));
-        let losses = self.stores.take_loss_report();
-        self.cache_use.was_all_written = losses.is_all_written;
-        let queued_turns = core::mem::take(&mut self.cache_use.queued_turns);
-        let ended = self.sessions.take_ended();
-        let drain = self.drain_progress();
-        let traffic = self.cache_use.traffic.report(self.now);
 
-        for (link, unreported) in self.cache_use.links.values_mut() {
-            let keys = from_fn(|| unreported.pop_first()).take(CacheUse::TURNS_MAX - ended.sessions.len());
-            let mut report = ended.clone();
-            report.load = load;
-            report.shared_capacity_blocks = shared_capacity_blocks;
-            report.storage_faults.clone_from(&storage_faults);
-            report.losses.clone_from(&losses);
-            for key in keys {
-                self.sessions.add_to_report(self.now, key, &mut report);
-            }
-            report.drain = drain;
-            report.traffic = Some(traffic);
-            report.queued_turns.clone_from(&queued_turns);
-            self.effects.push_back(NodeOutput::Send(*link, Frame::CacheUse(report)));
-        }
+        let mut report = self.sessions.take_ended();
+        report.load = self.cache_load();
+        report.shared_capacity_blocks = self.stores.store(Medium::Shared).map_or(0, Store::capacity_blocks);
+        report.storage_faults = Vec::from_iter(self.stores.iter().flat_map(|store| store.faults(self.now)));
+        report.losses = self.stores.take_loss_report();
+        report.queued_turns = core::mem::take(&mut self.cache_use.queued_turns);
+        report.drain = self.drain_progress();
+        report.traffic = Some(self.cache_use.traffic.report(self.now));
+        self.cache_use.was_all_written = report.losses.is_all_written;
+        Some(report)
     }
 
     /// A disk has what the pool has, so a history is lost when the larger of the two evicts it.

@@ -2,15 +2,13 @@
 //! (`route::split`), so this only describes what they did. It is shown to operators.
 
 use millrace_types::ids::Time;
-use millrace_types::message::{Frame, Role, RoleReport};
+use millrace_types::message::{Role, RoleReport};
 use millrace_types::planted::{Bug, planted};
 
-use super::{Node, NodeOutput};
+use super::Node;
 
 /// A node reports a role for at least this long, and tokens count for it as long.
 pub const ROLE_HOLD_US: u64 = 5_000_000;
-/// Least time between two reports. Heartbeats cause the turns that send them.
-const REPORT_US: u64 = 400_000;
 
 /// Which phases a node may be given.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -29,7 +27,6 @@ pub(super) struct Roles {
     prefilled: Option<Time>,
     decoded: Option<Time>,
     changed: Option<Time>,
-    next_report: Time,
 }
 
 impl Roles {
@@ -37,7 +34,7 @@ impl Roles {
         let mut report = RoleReport::new(role, sequences_max);
         report.pinned = pinned;
         report.core_group = core_group;
-        Self { report, certified: role, prefilled: None, decoded: None, changed: None, next_report: Time(0) }
+        Self { report, certified: role, prefilled: None, decoded: None, changed: None }
     }
 
     pub(super) const fn note_token(&mut self, now: Time, ends_prompt: bool) {
@@ -59,23 +56,18 @@ impl Roles {
 }
 
 impl Node {
-    /// Its current role; `None` for a node that reports none.
+    /// Its current role.
     #[must_use]
-    pub fn role(&self) -> Option<Role> {
-        self.roles.as_ref().map(|roles| roles.report.role)
+    pub const fn role(&self) -> Role {
+        self.roles.report.role
     }
 
-    /// Reports to every coordinator, if that is due.
-    pub(super) fn report_role(&mut self) {
-        let (now, joined) = (self.now, self.joined().is_some());
-        let Some(roles) = self.roles.as_mut().filter(|roles| joined && now >= roles.next_report) else { return };
-        roles.next_report = now.after(REPORT_US);
-        roles.update(now);
-        let mut report = roles.report;
-        [report.prefill_permille, report.decode_permille] = self.rates.meter.shares(now, !self.in_flight.is_empty());
-        report.held_us = roles.changed.map(|changed| now.since(changed));
-        report.step = self.rates.meter.step_model();
-        self.effects.extend(self.uplinks.all().map(|link| NodeOutput::Send(link, Frame::RoleReport(report))));
+    pub(super) fn role_report(&mut self) -> RoleReport {
+        self.roles.update(self.now);
+        let mut report = self.roles.report;
+        [report.prefill_permille, report.decode_permille] = self.rates.meter.shares(self.now, !self.in_flight.is_empty());
+        report.held_us = self.roles.changed.map(|changed| self.now.since(changed));
+        report
     }
 }
 

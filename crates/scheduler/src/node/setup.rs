@@ -12,7 +12,6 @@ use millrace_types::speculate::Speculation;
 
 use super::geometry::Geometry;
 use super::roles::{RoleSetup, Roles};
-use super::work::WorkReports;
 use super::{Counts, Node, Peers, Rates, Startup, Upkeep, Uplinks};
 use crate::batch::{Batch, BatchConfig};
 use crate::tier::TierConfig;
@@ -63,8 +62,8 @@ pub struct NodeSetup {
     /// The node tests its engine after repeated failures, and the driver handles
     /// [`NodeOutput::EngineBroken`](super::NodeOutput::EngineBroken).
     pub checks_engine: bool,
-    /// `None` for a node that keeps its role and reports neither that nor its work.
-    pub roles: Option<RoleSetup>,
+    /// By default it keeps its role.
+    pub roles: RoleSetup,
     /// Its `--zone`; empty for none.
     pub zone: String,
 }
@@ -94,7 +93,7 @@ impl NodeSetup {
             step_timeout_us: 0,
             shutdown_timeout_us: DRAIN_MAX_US,
             checks_engine: false,
-            roles: None,
+            roles: RoleSetup { pinned: true, core_group: 0 },
             zone: String::new(),
         }
     }
@@ -129,7 +128,7 @@ impl Node {
             max_lora_rank: _,
             zone: _,
         } = setup;
-        let roles = roles.map(|setup| Roles::new(setup, join.role, batch.rows_max));
+        let roles = Roles::new(roles, join.role, batch.rows_max);
         let mut scheduler = match windows {
             Some((windows, slots)) => Batch::with_extra_pages(batch, windows, slots, extra_pages),
             None => Batch::new(batch),
@@ -177,11 +176,11 @@ impl Node {
             serving: Default::default(),
             copies: Default::default(),
             succession: Default::default(),
-            tier_reports: Default::default(),
+            hits: Default::default(),
             step_due: false,
             rates: Rates::default(),
             roles,
-            reports: WorkReports::default(),
+            reports: Default::default(),
             sharing: Default::default(),
             sessions: super::sessions::Sessions::default(),
             cache_use: super::cache_use::CacheUseReports::default(),

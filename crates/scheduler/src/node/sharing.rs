@@ -1,75 +1,116 @@
-//! The node's part in sharing the cluster: it keeps the gateways' reservations, and passes each gateway's charges on to the others.
+//! The node's part in sharing the cluster: it tells each gateway what the others have reserved, placed and charged.
 //!
 //! The node does not enforce a reservation. It only knows which of its sequences have passed one, which no single gateway does.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
+use core::mem::take;
 
-use millrace_types::ids::LinkNo;
-use millrace_types::ids::{ReplicaId, Time};
-use millrace_types::message::{Frame, NodeReservation, QueueReport, Reservation, TenantUse, WorkDetails, WorkParts};
+use millrace_types::identity::Owner;
+use millrace_types::ids::{AttemptId, ReplicaId, Time};
+use millrace_types::message::{Charge, QueueReport, Reservation, Work};
 
-use super::{Node, NodeOutput};
+use super::Node;
 use crate::weights::Weights;
+
+/// How long an announced sequence counts. Its KV transfer or its cancellation ends that sooner, unless that overtook the announcement.
+const EXPECTED_US: u64 = 10_000_000;
+/// Announced sequences that are remembered. Further ones count only once they arrive.
+const EXPECTED_MAX: usize = 4096;
 
 #[derive(Debug, Default)]
 pub(super) struct Sharing {
     gateways: BTreeMap<ReplicaId, Gateway>,
+    /// The sequences that will be decoded here, while their prompts wait on other nodes.
+    expected: BTreeMap<AttemptId, Expected>,
 }
 
-/// A gateway that has sent a report.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Gateway {
-    link: LinkNo,
-    /// Each with the time when it was made.
-    reservations: Vec<(Reservation, Time)>,
-    lease_end: Time,
-    /// What other gateways have reported, until this one is told.
-    relayed: Vec<(ReplicaId, TenantUse)>,
-    told: Option<(WorkParts, Vec<NodeReservation>)>,
+    /// With the time at which the node heard of it.
+    reservation: Option<(Reservation, Time)>,
+    /// What it has yet to be told.
+    arrived: Vec<AttemptId>,
+    charges: Vec<Charge>,
+}
+
+#[derive(Debug)]
+struct Expected {
+    gateway: ReplicaId,
+    tokens: u32,
+    blocks: u32,
+    until: Time,
 }
 
 impl Sharing {
+    pub(super) fn connect(&mut self, replica: ReplicaId) {
+        self.gateways.insert(replica, Gateway::default());
+    }
+
     pub(super) fn forget(&mut self, replica: ReplicaId) {
         self.gateways.remove(&replica);
-    }
-}
-
-impl Gateway {
-    const fn new(link: LinkNo) -> Self {
-        Self { link, reservations: Vec::new(), lease_end: Time(0), relayed: Vec::new(), told: None }
+        self.expected.retain(|_, expected| expected.gateway != replica);
     }
 
-    fn reserve(&mut self, now: Time, reservations: Vec<(Reservation, u64)>) {
-        let earlier = core::mem::take(&mut self.reservations);
-        for (reservation, age_us) in reservations.into_iter().take(QueueReport::ENTRIES_MAX) {
-            // A repeat keeps its time, so that the order of two reservations does not depend on the network's delays.
-            let known = earlier.iter().find(|(other, _)| other.request == reservation.request);
-            let made = known.map_or(Time(now.0.saturating_sub(age_us)), |(_, made)| *made);
-            self.reservations.push((reservation, made));
+    pub(super) fn stop_expecting(&mut self, attempt: AttemptId) {
+        self.expected.remove(&attempt);
+    }
+
+    /// A gateway's attempts that have arrived, and the others' charges, since the last call.
+    pub(super) fn take_news(&mut self, replica: ReplicaId) -> (Vec<AttemptId>, Vec<Charge>) {
+        self.gateways.get_mut(&replica).map(|gateway| (take(&mut gateway.arrived), take(&mut gateway.charges))).unwrap_or_default()
+    }
+
+    /// Adds the sequences that other gateways have announced. A gateway counts its own.
+    pub(super) fn add_expected(&mut self, now: Time, replica: ReplicaId, mut work: Work) -> Work {
+        self.expected.retain(|_, expected| now < expected.until);
+        for expected in self.expected.values().filter(|expected| expected.gateway != replica) {
+            work.sequences = work.sequences.saturating_add(1);
+            work.context_tokens += u64::from(expected.tokens);
+            work.used_blocks = work.used_blocks.saturating_add(expected.blocks);
         }
-        self.lease_end = now.after(QueueReport::LEASE_US);
+        work
     }
 }
 
 impl Node {
-    pub(super) fn on_queue_report(&mut self, replica: ReplicaId, link: LinkNo, report: QueueReport) {
-        let gateway = self.sharing.gateways.entry(replica).or_insert_with(|| Gateway::new(link));
-        if gateway.link != link {
-            *gateway = Gateway::new(link);
+    /// An attempt is here from now on, to be computed or decoded.
+    pub(super) fn note_arrival(&mut self, attempt: AttemptId, replica: ReplicaId) {
+        self.sharing.stop_expecting(attempt);
+        if let Some(gateway) = self.sharing.gateways.get_mut(&replica) {
+            gateway.arrived.push(attempt);
         }
-        if let Some(reservations) = report.reservations {
-            let count_before = gateway.reservations.len();
-            gateway.reserve(self.now, reservations);
-            if count_before + gateway.reservations.len() > 0 {
-                self.reports.note_change();
-            }
-        }
+        self.reports.note_change();
+    }
 
-        for (_, other) in self.sharing.gateways.iter_mut().filter(|(other, _)| **other != replica) {
-            let free = QueueReport::ENTRIES_MAX.saturating_sub(other.relayed.len());
-            other.relayed.extend(report.tenants.iter().take(free).map(|tenant| (replica, *tenant)));
-            if !other.relayed.is_empty() {
+    pub(super) fn on_expect(&mut self, gateway: ReplicaId, attempt: AttemptId, tokens: u32) {
+        if self.knows(attempt) || self.sharing.expected.len() >= EXPECTED_MAX {
+            return;
+        }
+        let blocks = tokens.div_ceil(self.geometry.layout.block_tokens.into());
+        self.sharing.expected.insert(attempt, Expected { gateway, tokens, blocks, until: self.now.after(EXPECTED_US) });
+        if self.sharing.gateways.len() > 1 {
+            self.reports.note_change();
+        }
+    }
+
+    pub(super) fn on_weights(&mut self, weights: &[(Owner, u32)]) {
+        let weights = Weights::new(weights);
+        self.stores.set_weights(&weights);
+        self.batch.set_weights(weights);
+    }
+
+    pub(super) fn on_queue_report(&mut self, replica: ReplicaId, report: QueueReport) {
+        for (other, gateway) in &mut self.sharing.gateways {
+            if *other == replica {
+                let reserved_before = gateway.reservation.map(|(reservation, _)| reservation.request);
+                gateway.reservation = report.reservation.map(|reservation| (reservation, self.now));
+                if reserved_before != report.reservation.map(|reservation| reservation.request) {
+                    self.reports.note_change();
+                }
+            } else if !report.charges.is_empty() {
+                let free = QueueReport::CHARGES_MAX.saturating_sub(gateway.charges.len());
+                gateway.charges.extend(report.charges.iter().take(free));
                 self.reports.note_change();
             }
         }
@@ -77,45 +118,20 @@ impl Node {
         for session in report.waiting_sessions {
             self.expect_turn(session);
         }
-        if let Some(weights) = report.weights {
-            let weights = Weights::new(&weights);
-            self.stores.set_weights(&weights);
-            self.batch.set_weights(weights);
-        }
+        self.relay_turns(report.turns);
     }
 
-    /// Tells each gateway what has changed. O(sequences x reservations).
-    pub(super) fn report_work_details(&mut self) {
-        if self.sharing.gateways.is_empty() {
-            return;
-        }
-        let current = (self.batch.work_parts(), self.reservations());
-
-        for gateway in self.sharing.gateways.values_mut() {
-            if gateway.relayed.is_empty() && gateway.told.as_ref() == Some(&current) {
-                continue;
-            }
-            let (parts, reservations) = current.clone();
-            let details = WorkDetails { parts, reservations, tenants: core::mem::take(&mut gateway.relayed) };
-            gateway.told = Some(current.clone());
-            self.effects.push_back(NodeOutput::Send(gateway.link, Frame::WorkDetails(details)));
-        }
-    }
-
-    /// The reservations of all gateways, oldest first.
-    fn reservations(&self) -> Vec<NodeReservation> {
+    /// The reservations of all gateways. O(sequences x gateways).
+    pub(super) fn reservations(&self) -> Vec<Reservation> {
         let mut all = Vec::new();
-        for (replica, gateway) in self.sharing.gateways.iter().filter(|(_, gateway)| self.now < gateway.lease_end) {
-            for &(reservation, made) in &gateway.reservations {
-                let own = NodeReservation {
-                    gateway: *replica,
-                    reservation,
-                    passed_permille: self.batch.passed_permille(made, reservation.blocks),
-                };
-                all.push((made, own));
+        for (mut reservation, heard) in self.sharing.gateways.values().filter_map(|gateway| gateway.reservation) {
+            if self.now.since(heard) < QueueReport::LEASE_US {
+                let requested = Time(heard.0.saturating_sub(reservation.standing.waited_us));
+                reservation.standing.waited_us = reservation.standing.waited_us.saturating_add(self.now.since(heard));
+                reservation.passed_permille = self.batch.passed_permille(requested);
+                all.push(reservation);
             }
         }
-        all.sort_by_key(|(made, _)| *made);
-        all.into_iter().map(|(_, reservation)| reservation).collect()
+        all
     }
 }

@@ -78,8 +78,7 @@ impl Node {
         if applied.is_some() || now >= until {
             self.startup = Startup::Ready;
             // The router reads a disk only if it has the node's report of it.
-            self.report_tiers_anew();
-            self.report_tiers();
+            self.send_report();
             self.effects.extend(self.uplinks.all().map(|link| NodeOutput::Send(link, Frame::Indexed(epoch, applied.unwrap_or(0)))));
         }
     }

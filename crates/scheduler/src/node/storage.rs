@@ -202,7 +202,6 @@ impl Node {
         self.with_fetch_server(|server| server.turn(&pending_places));
         self.turn_succession();
         self.drain_batch();
-        self.report_tiers();
     }
 
     pub(super) fn tiers_deadline(&self) -> Option<Time> {

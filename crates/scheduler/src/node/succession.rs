@@ -118,7 +118,7 @@ impl Node {
             drain.push_front(end, prefix);
         }
         self.succession.drain = Some(drain);
-        self.cache_use.hasten();
+        self.reports.hasten();
     }
 
     /// A session has become idle here. During a drain, its history is offered next.
@@ -128,7 +128,7 @@ impl Node {
             && let Some(drain) = &mut self.succession.drain
         {
             drain.push_front(end, prefix);
-            self.cache_use.hasten();
+            self.reports.hasten();
         }
     }
 
@@ -217,7 +217,7 @@ impl Node {
         self.batch.release(id);
         self.with_stores(|stores, cx| stores.list_chain(cx, &incoming.offer.names));
         // The draining node chooses the next successor by this report.
-        self.cache_use.hasten();
+        self.reports.hasten();
 
         let is_taken = blocks == incoming.offer.names.len();
         self.answer_offer(link, incoming, is_taken);

@@ -3,23 +3,10 @@
 use alloc::vec::Vec;
 
 use millrace_types::identity::Owner;
-use millrace_types::ids::Time;
-use millrace_types::message::{Frame, Hits, ShortLoad, TierLoad, TokenOut};
+use millrace_types::message::{Frame, ShortLoad, TierLoad, TokenOut};
 
-use super::{Node, NodeOutput};
+use super::Node;
 use crate::tier::{Index, Medium, Store};
-
-/// The shortest time between two reports of changed tiers, and the longest between any two.
-const REPORT_US_MIN: u64 = 50_000;
-const REPORT_US_MAX: u64 = 1_000_000;
-
-#[derive(Debug, Default)]
-pub(super) struct TierReports {
-    hits: Hits,
-    /// When the last report was sent; `Time(0)` if the next is due at once.
-    sent: Time,
-    last: TierLoad,
-}
 
 impl Node {
     /// The state of the tiers.
@@ -37,7 +24,7 @@ impl Node {
             shared: store_load(Medium::Shared),
             forwards: config.forwards,
             retained_blocks: self.stores.retention().len() as u64,
-            hits: self.tier_reports.hits,
+            hits: self.hits,
             served_blocks: self.serving.served_blocks(),
         }
     }
@@ -53,31 +40,11 @@ impl Node {
         let Some(stats) = &token.prefill else { return Vec::new() };
         let report = self.loads.take_report(token.attempt);
         let hits = report.hits.within(stats.cached_tokens.into());
-        self.tier_reports.hits.add(&hits);
+        self.hits.add(&hits);
 
         if hits.memory < stats.cached_tokens.into() && token.index == 0 {
             self.tell_gateway(token.attempt, Frame::Hits(token.attempt, hits));
         }
         report.into_short_loads()
-    }
-
-    /// The next turn reports, to a replica that has just been linked as well.
-    pub(super) fn report_tiers_anew(&mut self) {
-        self.tier_reports.sent = Time(0);
-    }
-
-    pub(super) fn report_tiers(&mut self) {
-        let sent = self.tier_reports.sent;
-        let age_us = if sent == Time(0) { u64::MAX } else { self.now.since(sent) };
-        if age_us < REPORT_US_MIN {
-            return;
-        }
-
-        let load = self.tier_load();
-        if age_us >= REPORT_US_MAX || load != self.tier_reports.last {
-            self.effects.extend(self.uplinks.all().map(|link| NodeOutput::Send(link, Frame::Tiers(load.clone()))));
-            self.tier_reports.sent = self.now;
-            self.tier_reports.last = load;
-        }
     }
 }

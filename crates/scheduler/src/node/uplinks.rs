@@ -1,17 +1,15 @@
-//! A node's standing with the coordinator: joining, heartbeats, block deltas, and the way of tokens to their gateway.
+//! A node's standing with the coordinator: joining, block deltas, and the way of tokens to their gateway.
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 
 use millrace_types::ids::LinkNo;
 use millrace_types::ids::{Epoch, NodeId, ReplicaId, Time};
-use millrace_types::message::{BlockOp, Frame, Join, Load, SnapshotPage};
+use millrace_types::message::{BlockOp, Frame, Join, SnapshotPage};
 
 use super::{Node, NodeOutput};
 use crate::publish::{Output, PENDING_MAX, Publisher};
 
-/// Microseconds between heartbeats.
-const HEARTBEAT_US: u64 = 200_000;
 /// Microseconds between attempts to join.
 const JOIN_RETRY_US: u64 = 300_000;
 /// A node that is refused for so long, again and again, gives up and says why.
@@ -30,33 +28,22 @@ pub(super) struct Uplinks {
     /// The replica that was asked last for membership, and that gets deltas: any will do that reaches the leader, to whom it passes them.
     home: Option<ReplicaId>,
     next_join: Time,
-    next_heartbeat: Time,
     /// First and last of a run of refusals.
     refused: Option<(Time, Time)>,
 }
 
 impl Uplinks {
     pub(super) fn new(join: Join) -> Self {
-        Self {
-            links: BTreeMap::new(),
-            join,
-            joined: None,
-            publisher: None,
-            home: None,
-            next_join: Time(0),
-            next_heartbeat: Time(0),
-            refused: None,
-        }
+        Self { links: BTreeMap::new(), join, joined: None, publisher: None, home: None, next_join: Time(0), refused: None }
     }
 
     pub(super) fn joined(&self) -> Option<(NodeId, Epoch)> {
         self.joined
     }
 
-    pub(super) fn up(&mut self, now: Time, replica: ReplicaId, link: LinkNo) {
+    pub(super) fn up(&mut self, replica: ReplicaId, link: LinkNo) {
         self.links.insert(replica, link);
         self.home.get_or_insert(replica);
-        self.next_heartbeat = now;
     }
 
     pub(super) fn down(&mut self, replica: ReplicaId) {
@@ -77,6 +64,10 @@ impl Uplinks {
 
     pub(super) fn all(&self) -> impl Iterator<Item = LinkNo> + '_ {
         self.links.values().copied()
+    }
+
+    pub(super) fn replicas(&self) -> impl Iterator<Item = (ReplicaId, LinkNo)> + '_ {
+        self.links.iter().map(|(replica, link)| (*replica, *link))
     }
 
     pub(super) const fn instance(&self) -> u128 {
@@ -116,23 +107,18 @@ impl Uplinks {
         }
     }
 
-    /// Asks to join, or sends a heartbeat, if that is due.
-    pub(super) fn advance(&mut self, now: Time, load: impl FnOnce() -> Load, effects: &mut VecDeque<NodeOutput>) {
+    /// Asks to join, if that is due.
+    pub(super) fn advance(&mut self, now: Time, effects: &mut VecDeque<NodeOutput>) {
         if self.joined.is_none() && now >= self.next_join {
             self.ask_to_join(now, effects);
         }
-        let Some((node, epoch)) = self.joined else { return };
-        if now >= self.next_heartbeat {
-            self.next_heartbeat = now.after(HEARTBEAT_US);
-            let load = load();
-            effects.extend(self.links.values().map(|link| NodeOutput::Send(*link, Frame::Heartbeat { node, epoch, load })));
-        }
     }
 
-    pub(super) fn deadline(&self) -> Time {
-        let own = if self.joined.is_some() { self.next_heartbeat } else { self.next_join };
-        let publisher = self.publisher.as_ref().filter(|_| self.home.is_some()).and_then(Publisher::deadline);
-        publisher.map_or(own, |deadline| deadline.min(own))
+    pub(super) fn deadline(&self) -> Option<Time> {
+        if self.joined.is_none() {
+            return Some(self.next_join);
+        }
+        self.publisher.as_ref().filter(|_| self.home.is_some()).and_then(Publisher::deadline)
     }
 
     /// To every replica: one may be cut off from the others, and this is said once. The log takes a repeat for what it is.

@@ -30,7 +30,7 @@ pub struct Assignment {
     pub short_answer_tokens: u32,
     /// The ticket's decode node has a prefill node's certificate.
     pub decodes_on_prefill_node: bool,
-    /// Its tenant is below its share of the cluster, so it goes first, as with a granted priority of -1. A hint.
+    /// Its tenant is far behind others on this node. Until it decodes, it goes before theirs and may preempt them. A hint.
     pub light: bool,
     /// Whether a node may have died of this request.
     pub suspicion: Suspicion,

@@ -1,15 +1,15 @@
 //! Everything that a link carries, and who may send it. Each variant's number on the wire is in `tags.rs`.
 
+use alloc::boxed::Box;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
 use super::{
-    AdapterDigest, AdapterList, Assignment, AttemptFailed, CacheDigest, CacheOrder, CacheReport, CacheUse, Delta, FailKind,
-    FetchRequest, Fin, Granted, HandoverStats, Hello, Hits, ImageRequest, Join, Load, Migration, NodeDetails, Offer, OpenTransfer,
-    Precopy, ProbeOrder, ProbeReport, QueueReport, QueuedTurn, ReplicaAddress, Resumed, Role, RoleReport, ScoredToken, SessionRank,
-    SessionReport, ShortLoad, SnapshotPage, Source, StoragePolicy, Successor, TierLoad, Trial, WeightsAnswer, WeightsQuery, Work,
-    WorkDetails,
+    AdapterDigest, AdapterList, Assignment, AttemptFailed, CacheDigest, CacheOrder, CacheReport, Delta, FailKind, FetchRequest,
+    Fin, Granted, HandoverStats, Hello, Hits, ImageRequest, Join, Migration, NodeDetails, NodeReport, Offer, OpenTransfer, Precopy,
+    ProbeOrder, ProbeReport, QueueReport, ReplicaAddress, Resumed, Role, ScoredToken, SessionRank, SessionReport, ShortLoad,
+    SnapshotPage, Source, StoragePolicy, Successor, Trial, WeightsAnswer, WeightsQuery,
 };
 use crate::identity::Owner;
 use crate::ids::{AttemptId, BlockHash, Epoch, Generation, NodeId};
@@ -107,33 +107,16 @@ pub enum Frame {
     },
 
     // What a node reports.
-    /// Each 200 ms from every node to every replica.
-    Heartbeat {
-        /// The node.
-        node: NodeId,
-        /// Its incarnation.
-        epoch: Epoch,
-        /// How busy it is.
-        load: Load,
-    },
+    /// From a member to every coordinator, as its heartbeat and after each change.
+    NodeReport(Box<NodeReport>),
     /// From a node, first on each link to a coordinator and after each change.
     NodeDetails(NodeDetails),
-    /// From a node to every coordinator.
-    RoleReport(RoleReport),
-    /// From a node to every coordinator, each second and when it changes.
-    Tiers(TierLoad),
-    /// From a coordinator: send [`Self::Work`] on this link from here on.
-    ReportWork,
-    /// From a node, with those of the gateway's attempts whose KV it expects.
-    Work(Work, Vec<AttemptId>),
-    /// From a node: the rest of the [`Self::Work`] that follows.
-    WorkDetails(WorkDetails),
-    /// From a coordinator: send [`Self::CacheUse`] on this link from now on.
+    /// From a coordinator: add [`NodeReport::cache`] on this link from now on.
     ReportCacheUse,
-    /// From a node: its sessions, and how full its cache is.
-    CacheUse(CacheUse),
-    /// From a coordinator: turns that wait there, for the node to tell every gateway.
-    QueuedTurns(Vec<QueuedTurn>),
+    /// From a coordinator: the weights of all tenants whose weight is not 1.
+    TenantWeights(Vec<(Owner, u32)>),
+    /// From a coordinator: another node has been given a prompt of so many tokens, which this one will decode.
+    Expect(AttemptId, u32),
     /// From a coordinator: what waits in its queue, and what its tenants have used.
     QueueReport(QueueReport),
 
@@ -356,9 +339,9 @@ impl Frame {
             | Self::Replicas(..)
             | Self::Ping
             | Self::Standby(..)
-            | Self::ReportWork
+            | Self::TenantWeights(..)
             | Self::ReportCacheUse
-            | Self::QueuedTurns(..)
+            | Self::Expect(..)
             | Self::QueueReport(..)
             | Self::DeltaApplied { .. }
             | Self::WantSnapshot { .. }
@@ -381,13 +364,8 @@ impl Frame {
             | Self::Indexed(..)
             | Self::Drain { .. }
             | Self::Leave { .. }
-            | Self::Heartbeat { .. }
+            | Self::NodeReport(..)
             | Self::NodeDetails(..)
-            | Self::RoleReport(..)
-            | Self::Tiers(..)
-            | Self::Work(..)
-            | Self::WorkDetails(..)
-            | Self::CacheUse(..)
             | Self::Delta(..)
             | Self::Snapshot(..)
             | Self::CacheDigest(..)

@@ -187,6 +187,14 @@ pub struct Load {
     pub resident_bytes_max: u64,
 }
 
+impl Load {
+    /// The blocks that no new request can have.
+    #[must_use]
+    pub const fn used_blocks(&self) -> u32 {
+        self.total_blocks.saturating_sub(self.free_blocks.saturating_add(self.evictable_blocks))
+    }
+}
+
 /// Replicas of which a node is told.
 pub const REPLICAS_TOLD_MAX: usize = 64;
 

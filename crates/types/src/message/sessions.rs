@@ -52,15 +52,15 @@ impl SessionReport {
     }
 }
 
-/// A history's place among those of its tenant. When the caches cannot hold all, they hold the lowest.
+/// A history's place among those of its tenant. When the caches cannot hold all, they hold the lowest ranks.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SessionRank {
     /// The priority of its last request.
     pub priority: i32,
     /// The history has no room in the caches: its turn waits, or runs on spare compute.
     pub is_outside: bool,
-    /// When its session began, by a Lamport clock that the gateways share.
-    pub began: u64,
+    /// When its session began, by a Lamport clock that the gateways share. One that has waited its turn has the negated time of that.
+    pub began: i64,
 }
 
 /// A turn that no node has been given.
@@ -90,8 +90,8 @@ pub struct CacheLoad {
     pub eviction_age_us: u64,
 }
 
-/// From a node to each gateway that has asked for it. Each field is an optional entry on the wire.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+/// The part of a node's report that is about its cache.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct CacheUse {
     /// The node's cache.
     pub load: CacheLoad,
@@ -107,7 +107,7 @@ pub struct CacheUse {
     pub session_ranks: Vec<SessionRank>,
     /// The request of each of `sessions`, unless a drain has passed its history on.
     pub session_requests: Vec<Option<RequestId>>,
-    /// The turns of [`Frame::QueuedTurns`](super::Frame::QueuedTurns) since the last report.
+    /// The turns that gateways have reported as waiting since the last report.
     pub queued_turns: Vec<QueuedTurn>,
     /// Set during a drain. The gateway answers with [`Frame::Successors`](super::Frame::Successors).
     pub drain: Option<super::DrainProgress>,

@@ -6,8 +6,7 @@
 use alloc::vec::Vec;
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::{Assignment, CacheUse, Fetch, FetchRequest, NodeDetails, OpenTransfer, Options, ScoredToken, Ticket, TokenOut};
-use super::{QueueReport, WorkDetails};
+use super::{Assignment, Fetch, FetchRequest, NodeDetails, OpenTransfer, Options, ScoredToken, Ticket, TokenOut};
 use crate::kinds::{AlignedVec, Field, KindError, Tag, read_fields, write_fields};
 
 /// Entries in one frame. The frame's own limit bounds their sizes.
@@ -136,29 +135,6 @@ tables! {
         266 optional: cpu_placement,
         267 optional: rollout,
     }
-    CacheUse {
-        162 optional: load,
-        163 optional: shared_capacity_blocks,
-        164 optional: sessions,
-        166 optional: session_ranks,
-        168 optional: queued_turns,
-        172 optional: storage_faults,
-        173 optional: losses,
-        221 optional: drain,
-        222 optional: traffic,
-        230 optional: session_requests,
-    }
-    QueueReport {
-        251 optional: reservations,
-        252 optional: tenants,
-        253 optional: waiting_sessions,
-        254 optional: weights,
-    }
-    WorkDetails {
-        255 optional: parts,
-        256 optional: reservations,
-        257 optional: tenants,
-    }
 }
 
 /// One option on the wire.
@@ -218,15 +194,8 @@ payloads! {
     ScoredToken: TokenOut = token, ScoredToken::new;
 }
 
-/// A frame without a fixed part, and without a request that an unknown entry could fail.
-trait Report: Table + Default {}
-
-impl Report for NodeDetails {}
-impl Report for CacheUse {}
-impl Report for QueueReport {}
-impl Report for WorkDetails {}
-
-impl<T: Report> Tagged for T {
+/// Details have no fixed part, and no request that an unknown entry could fail.
+impl Tagged for NodeDetails {
     fn write(&self, out: &mut AlignedVec) {
         write_fields(&sorted_entries(self), out);
     }

@@ -13,7 +13,7 @@ crate::kinds! {
     6 rev 1: (value) => { Self::Join(value) }
     7 rev 1: (node, epoch) => { Self::Joined { node, epoch } }
     8 rev 1: (reason, retry) => { Self::JoinRefused { reason, retry } }
-    9 rev 1: (node, epoch, load) => { Self::Heartbeat { node, epoch, load } }
+    9 rev 2: (report) => { Self::NodeReport(report) }
     10 rev 1: (value) => { Self::Delta(value) }
     11 rev 1: (epoch, seq) => { Self::DeltaApplied { epoch, seq } }
     12 rev 1: (epoch) => { Self::WantSnapshot { epoch } }
@@ -43,7 +43,6 @@ crate::kinds! {
     39 rev 1: (port) => { Self::Lanes { port } }
     40 rev 1: (value) => { Self::NotNow(value) }
     41 rev 1: (index, names) => { Self::Revoked(index, names) }
-    50 rev 1: (load) => { Self::Tiers(load) }
     51 rev 1: (attempt, hits) => { Self::Hits(attempt, hits) }
     52 rev 1: (owners) => { Self::Tenants(owners) }
     53 rev 1: (successor, draining) => { Self::Successor(successor, draining) }
@@ -52,12 +51,9 @@ crate::kinds! {
     65 rev 1: (policy) => { Self::StoragePolicy(policy) }
     67 rev 1: () => { Self::Indexing }
     68 rev 1: (epoch, seq) => { Self::Indexed(epoch, seq) }
-    80 rev 1: (report) => { Self::RoleReport(report) }
-    81 rev 2: () => { Self::ReportWork }
     85 rev 1: (asked) => { Self::ImageRequest(asked) }
     86 rev 1: (asked, bytes) => { Self::ImagePiece(asked, bytes) }
     87 rev 1: (attempt, step) => { Self::Trial(attempt, step) }
-    88 rev 1: (work, expected) => { Self::Work(work, expected) }
     89 rev 1: (attempt) => { Self::FirstToken(attempt) }
     90 rev 1: (id) => { Self::SameHead(id) }
     110 rev 1: (attempt, step) => { Self::Migration(attempt, step) }
@@ -69,7 +65,9 @@ crate::kinds! {
     132 rev 1: (answer) => { Self::WeightsAnswer(answer) }
     133 rev 1: (piece) => { Self::WeightsRead(piece) }
     160 rev 1: () => { Self::ReportCacheUse }
-    162 rev 1: (turns) => { Self::QueuedTurns(turns) }
+    162 rev 2: (report) => { Self::QueueReport(report) }
+    163 rev 1: (weights) => { Self::TenantWeights(weights) }
+    164 rev 1: (attempt, tokens) => { Self::Expect(attempt, tokens) }
     170 rev 1: (id, short) => { Self::ShortFetch(id, short) }
     171 rev 1: (id) => { Self::Unwritten(id) }
     172 rev 1: (last, blocks) => { Self::WillWrite(last, blocks) }
@@ -89,7 +87,4 @@ crate::kinds! {
     72 rev 1: FetchRequest
     73 rev 1: ScoredToken
     74 rev 1: NodeDetails
-    161 rev 1: CacheUse
-    250 rev 1: QueueReport
-    251 rev 1: WorkDetails
 }

@@ -62,7 +62,7 @@ impl StepTimes {
     pub const CONTEXT: usize = 2;
     pub const PROMPT: usize = 3;
     pub const TOKEN: usize = 4;
-    pub(crate) const PAIR: usize = 5;
+    pub const PAIR: usize = 5;
     pub(crate) const FIRST_KNOT: usize = 6;
     /// Prompt tokens of a step at full speed.
     pub const FULL_TOKENS: usize = 2_048;
@@ -149,7 +149,7 @@ impl StepCurve {
     }
 }
 
-/// From a node to each gateway that has asked for it: with every heartbeat, and soon after a prompt arrives or ends.
+/// What a node has to do, and how fast it does that.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Work {
     /// For the node as a whole: over its pipeline stages, and with the drafts that its sequences have.
@@ -162,9 +162,17 @@ pub struct Work {
     pub context_tokens: u64,
     /// KV blocks that its sequences hold or wait for.
     pub used_blocks: u32,
-    /// Prompts that can still meet their TTFT SLO or have none, at full speed.
+    /// The blocks of those sequences that continue no session, without the flex tier's.
+    pub one_shot_blocks: u32,
+    /// The tightest TPOT SLO of its sequences; 0 for none.
+    pub tpot_slo_us: u64,
+    /// Prompts that can still meet their TTFT SLO or have none, and their time at full speed.
+    pub prompts: u32,
     pub backlog_us: u64,
+    /// The part of that backlog which has a TTFT SLO. The rest yields to a prompt that has one.
+    pub dated_backlog_us: u64,
     /// The other prompts, which go last.
+    pub late_prompts: u32,
     pub late_backlog_us: u64,
     /// KV that other nodes have yet to send there.
     pub inbound_bytes: u64,

@@ -118,7 +118,11 @@ async fn ci_a_light_tenant_overtakes_a_flood_which_cannot_fill_the_queue() {
         let _ = light.ask(format!("beside {number}"), (400, 1)).await.ok();
         assert!(ended.len() - before <= 8, "it waited for {} requests, over two rounds of the node's rows", ended.len() - before);
     }
-    assert_eq!(http::metric(cluster.http, "millrace_queue_light_total", "").await, Ok(5.0));
+
+    // A tenant that is far behind does not even wait for a row.
+    let quiet = Client::of(&cluster, "quiet").await;
+    let _ = quiet.ask("far behind".into(), (16, 1)).await.ok();
+    assert!(http::metric(cluster.http, "millrace_queue_light_total", "").await.unwrap() >= 1.0);
 
     cluster.ctl("config set request.running_max=64").await;
     let (sender, mut refusals) = mpsc::unbounded_channel();

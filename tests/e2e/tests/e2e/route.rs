@@ -5,7 +5,7 @@
 mod roles;
 
 use millrace_e2e::cluster::{Cluster, Plan};
-use millrace_e2e::{WAIT_MAX, eventually, http, prompt};
+use millrace_e2e::{http, prompt};
 use serde_json::{Value, json};
 
 const COMPLETIONS: &str = "/v1/completions";
@@ -48,16 +48,15 @@ async fn what_is_cached_stays_where_it_is_decoded(cluster: &Cluster) {
 }
 
 /// Every node has seconds of prompts before it: who cannot wait is told so at once, and when to come back.
-async fn a_miss_is_refused_at_once(cluster: &Cluster) {
-    let busy: Vec<_> =
-        (10..18).map(|n| tokio::spawn(http::send(cluster.http, "POST", COMPLETIONS, body(cluster, &prompt(n, 400), 2)))).collect();
-    let refused = eventually("a request is refused", WAIT_MAX, async || {
-        let reply = http::post_with(cluster.http, COMPLETIONS, body(cluster, &prompt(30, 40), 2), Some((TTFT, "700".into())))
-            .await
-            .unwrap();
-        if reply.status == 429 { Ok(reply) } else { Err(format!("{}: {}", reply.status, reply.text)) }
-    });
-    let refused = refused.await;
+async fn a_miss_of_the_slo_is_refused(cluster: &Cluster) {
+    // Each prompt takes 2 s, so only a few can be on time.
+    cluster.ctl("config set slo.ttft_ms=6000").await;
+    let burst = (10..22).map(|n| http::send(cluster.http, "POST", COMPLETIONS, body(cluster, &prompt(n, 400), 2)));
+    let replies = tokio::task::JoinSet::from_iter(burst).join_all().await;
+    let (refused, served): (Vec<_>, Vec<_>) = replies.into_iter().map(Result::unwrap).partition(|reply| reply.status == 429);
+    assert!(!served.is_empty() && served.iter().all(|reply| reply.status == 200), "{served:?}");
+
+    let refused = refused.first().expect("twelve prompts cannot be on time");
     let error = refused.error().unwrap();
     assert_eq!((&error["type"], &error["code"]), (&json!("rate_limit_error"), &json!("objective")));
     let seconds: u64 = refused.headers["retry-after"].to_str().unwrap().parse().unwrap();
@@ -65,9 +64,6 @@ async fn a_miss_is_refused_at_once(cluster: &Cluster) {
     let patient =
         http::post_with(cluster.http, COMPLETIONS, body(cluster, &prompt(31, 40), 2), Some((TTFT, "600000".into()))).await.unwrap();
     assert_eq!(patient.status, 200, "{}", patient.text);
-    for request in busy {
-        assert_eq!(request.await.unwrap().unwrap().status, 200, "what was accepted is answered");
-    }
     let wrong =
         http::post_with(cluster.http, COMPLETIONS, body(cluster, &prompt(32, 40), 2), Some((TTFT, "soon".into()))).await.unwrap();
     assert_eq!((wrong.status, wrong.error().unwrap()["param"].as_str()), (400, Some(TTFT)));
@@ -79,6 +75,6 @@ async fn ci_decisions_are_explained_kept_and_foretell_misses() {
     let cluster = Cluster::start(plan).await;
     decisions_are_kept(&cluster).await;
     what_is_cached_stays_where_it_is_decoded(&cluster).await;
-    a_miss_is_refused_at_once(&cluster).await;
+    a_miss_of_the_slo_is_refused(&cluster).await;
     cluster.rests().await;
 }

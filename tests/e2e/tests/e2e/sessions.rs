@@ -27,12 +27,13 @@ struct Conversation {
     model: String,
     number: usize,
     prompt_tokens: usize,
+    service_tier: &'static str,
     headers: Vec<Header>,
 }
 
 impl Conversation {
     fn new(cluster: &Cluster, number: usize, prompt_tokens: usize) -> Self {
-        Self { model: cluster.model.clone(), number, prompt_tokens, headers: Vec::new() }
+        Self { model: cluster.model.clone(), number, prompt_tokens, service_tier: "default", headers: Vec::new() }
     }
 
     fn with_session_id(self) -> Self {
@@ -46,7 +47,8 @@ impl Conversation {
     }
 
     fn body(&self, max_tokens: usize) -> Value {
-        json!({"model": self.model, "prompt": prompt(self.number, self.prompt_tokens), "max_tokens": max_tokens, "ignore_eos": true})
+        json!({"model": self.model, "prompt": prompt(self.number, self.prompt_tokens), "max_tokens": max_tokens, "ignore_eos": true,
+            "service_tier": self.service_tier})
     }
 
     async fn ask(&self, at: SocketAddr) -> Reply {
@@ -199,7 +201,8 @@ async fn ci_a_full_working_set_holds_only_new_sessions_at_every_gateway() {
     assert_eq!(doctor(&cluster).await["verdict"], "ok");
 
     assert_refused(&session(100), gateways[2]).await;
-    let patient = session(101);
+    // Any other session would take a place once it has waited for its price.
+    let patient = Conversation { service_tier: "flex", ..session(101) };
     let patient_at = gateways[1];
     let waiting = tokio::spawn(async move { patient.ask(patient_at).await });
     until_metric(patient_at, "millrace_sessions_waiting", 1.0).await;
@@ -207,7 +210,7 @@ async fn ci_a_full_working_set_holds_only_new_sessions_at_every_gateway() {
 
     // Beside a tenant, the page would have shown the working set only to an admin key.
     let other_tenant = bearer(&cluster.tenant("other").await);
-    assert_a_client_that_leaves_is_counted(&cluster, &session(106), gateways[0]).await;
+    assert_a_client_that_leaves_is_counted(&cluster, &Conversation { service_tier: "flex", ..session(106) }, gateways[0]).await;
 
     let subagent = agent(107).with(("x-codex-parent-thread-id", "agent-0".into()));
     let _ = subagent.ask(patient_at).await.ok();

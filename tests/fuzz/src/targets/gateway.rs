@@ -310,7 +310,8 @@ impl Live {
 /// Makes a message name the incarnation that says it, where it names one: of others most has no effect.
 fn speak_as(who: (NodeId, Epoch), message: &mut Frame) {
     let (node, epoch) = match message {
-        Frame::Heartbeat { node, epoch, .. } | Frame::Leave { node, epoch } | Frame::Drain { node, epoch } => (node, epoch),
+        Frame::NodeReport(report) => (&mut report.node, &mut report.epoch),
+        Frame::Leave { node, epoch } | Frame::Drain { node, epoch } => (node, epoch),
         Frame::Delta(delta) => (&mut delta.node, &mut delta.epoch),
         Frame::Snapshot(page) => (&mut page.node, &mut page.epoch),
         Frame::CacheDigest(digest) => (&mut digest.node, &mut digest.epoch),

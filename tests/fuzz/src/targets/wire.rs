@@ -2,7 +2,6 @@
 //! busy a node says it is.
 
 use bytes::Bytes;
-use millrace_control::route::correct::Correction;
 use millrace_control::route::{Ask, Candidate, CostModel, NodeView, Query};
 use millrace_net::frame::{Assembler, FrameKind, PREAMBLE_BYTES, encode_cells_header, encode_frame};
 use millrace_net::pki::{Authority, Leaf, PeerIdentity};
@@ -170,7 +169,7 @@ fn certificate(bytes: &[u8]) -> Result<bool, String> {
 /// Nodes of a view.
 const NODES: usize = 4;
 /// Words of one node, of eight bytes.
-const NODE_WORDS: usize = 12;
+const NODE_WORDS: usize = 10;
 /// Bytes of all nodes and of what is asked.
 const LOADS_BYTES: usize = 8 * (NODES * NODE_WORDS + 6);
 
@@ -194,7 +193,7 @@ fn loads(bytes: &[u8]) -> Result<bool, String> {
 }
 
 fn node(number: u32, words: [u64; NODE_WORDS]) -> NodeView {
-    let [a, b, c, d, e, f, g, h, i, j, k, l] = words;
+    let [a, b, c, d, e, f, g, h, i, j] = words;
     let load = Load {
         queued_tokens: a,
         running: b as u32,
@@ -217,9 +216,5 @@ fn node(number: u32, words: [u64; NODE_WORDS]) -> NodeView {
         epoch: Epoch(1),
         load,
         prefix_blocks: j as u32,
-        inflight_tokens: k,
-        inflight_pairs: l,
-        inflight_sequences: (j >> 32) as u32,
-        correction: Correction::default(),
     }
 }

@@ -46,7 +46,10 @@ pub fn tokens(seed: u64) -> String {
 
 /// As many sequences at once, with prompts so short that only their time for decoding can hold them back.
 pub fn burst(seed: u64) -> String {
-    meet_the_tpot(seed, &[Client { prompt_tokens: 4, answer_tokens: 600, ..Client::default() }; 160])
+    // A few sequences tell too little of what one more costs in a step of ninety.
+    let timed = [Client { prompt_tokens: 4, answer_tokens: 40, ..once() }; 40];
+    let burst = [Client { from_us: 2 * SECOND_US, prompt_tokens: 4, answer_tokens: 600, ..Client::default() }; 160];
+    meet_the_tpot(seed, &[&timed[..], &burst].concat())
 }
 
 fn meet_the_tpot(seed: u64, clients: &[Client]) -> String {
@@ -54,8 +57,9 @@ fn meet_the_tpot(seed: u64, clients: &[Client]) -> String {
     let tpot_us = |times_us: &[u64]| (times_us[times_us.len() - 1] - times_us[0]) / (times_us.len() as u64 - 1);
     let tpots_us = Vec::from_iter(outcome.of(|record| record.ended_us.is_some()).map(|record| tpot_us(&record.token_times_us)));
     let (served, slow) = (tpots_us.len(), tpots_us.iter().filter(|tpot_us| **tpot_us > 20_000).count());
-    assert!(served > 150 && slow == 0, "I19: {slow} of {served} answers miss the TPOT SLO");
-    format!("{served} answers, the slowest with a TPOT of {} us", tpots_us.iter().max().unwrap_or(&0))
+    let slowest_us = tpots_us.iter().max().unwrap_or(&0);
+    assert!(served > 150 && slow == 0, "I19: {slow} of {served} answers miss the TPOT SLO, with up to {slowest_us} us");
+    format!("{served} answers, the slowest with a TPOT of {slowest_us} us")
 }
 
 /// While the node is busy, a prompt of 3 s comes, and then eight of 0.5 s.

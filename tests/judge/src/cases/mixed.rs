@@ -7,10 +7,10 @@
 use super::{Case, crowd, simulate};
 use crate::SECOND_US;
 use crate::clients::Client;
-use crate::cluster::{Shape, Slo};
+use crate::cluster::{Gpu, Shape, Slo};
 use crate::outcome::Filter;
 
-pub(super) const CASES: [(&str, Case); 9] = [
+pub(super) const CASES: [(&str, Case); 11] = [
     ("a full node beside a free one", full_beside_free),
     ("a large prompt among small ones", large_among_small),
     ("small prompts beside large ones", small_beside_large),
@@ -20,6 +20,8 @@ pub(super) const CASES: [(&str, Case); 9] = [
     ("a burst at the start", burst_at_start),
     ("shared steps", shared_steps),
     ("an SLO of one tenant", own_slo),
+    ("a flood with a granted priority", granted_flood),
+    ("a long context under a TPOT SLO", long_context),
 ];
 
 fn shape(weights: &[u64]) -> Shape {
@@ -109,9 +111,9 @@ pub fn flex_elsewhere(seed: u64) -> String {
         outcome.ttft_max_s(|record| record.prompt_tokens == 4000 && record.sent_us < 55 * SECOND_US)
     };
 
-    // A preemption waits for the step in progress, which may have a whole chunk of a prompt.
+    // A preemption waits for the steps in flight. There are two, and each may have a whole chunk of a prompt.
     let (alone_s, beside_s) = (ttft_s(0), ttft_s(30));
-    assert!(beside_s <= alone_s + 0.25, "I32: a chat's TTFT is {alone_s:.2} s alone, and {beside_s:.2} s beside flex work");
+    assert!(beside_s <= alone_s + 0.45, "I32: a chat's TTFT is {alone_s:.2} s alone, and {beside_s:.2} s beside flex work");
     format!("longest TTFT {alone_s:.2} s alone, {beside_s:.2} s beside flex work")
 }
 
@@ -172,4 +174,28 @@ pub fn own_slo(seed: u64) -> String {
     let alone_ms = simulate(seed, &shape, &others, 30).tpot_ms(1, 10);
     assert!(alone_ms > 20.0, "I19: an absent tenant's SLO keeps steps at {alone_ms:.1} ms");
     format!("TPOT {strict_ms:.1} ms under the SLO, and {alone_ms:.1} ms for the other tenant alone")
+}
+
+/// One tenant keeps every batch slot busy with requests of a granted priority. Another sends one ordinary request after the other.
+pub fn granted_flood(seed: u64) -> String {
+    let shape = Shape { rows: 8, has_grants: true, ..shape(&[1, 1]) };
+    let flood = crowd(Client { tenant: 1, priority: -5, pause_us: 0, ..chat(500, 200) }, 24, &shape);
+    let ordinary = Client { from_us: 10 * SECOND_US, ..chat(300, 20) };
+    let outcome = simulate(seed, &shape, &[flood, vec![ordinary]].concat(), 120);
+
+    let ttft_s = outcome.ttft_max_s(with_prompt(300));
+    assert!(ttft_s < 45.0, "I14: granted priorities keep another tenant waiting for {ttft_s:.0} s");
+    format!("longest TTFT {ttft_s:.1} s")
+}
+
+/// Short sequences take all the step time that a TPOT SLO leaves, and one with a long context needs that of many.
+pub fn long_context(seed: u64) -> String {
+    let slo = Some(Slo { ttft_ms: 0, tpot_ms: 12, serves_late: false });
+    let shape = Shape { gateways: 3, slo, ..Shape::new(Gpu::H100, 64, 450_000) };
+    let short = crowd(Client { pause_us: 0, ..chat(1500, 1000) }, 120, &shape);
+    let outcome = simulate(seed, &shape, &[short, vec![once(20, 30_000, 10)]].concat(), 100);
+
+    let ttft_s = outcome.ttft_max_s(with_prompt(30_000));
+    assert!(ttft_s < 70.0, "I31: short sequences keep a long one waiting for {ttft_s:.0} s");
+    format!("TTFT {ttft_s:.1} s")
 }

@@ -51,10 +51,12 @@ impl Observer for Checks<'_> {
             client.was_queued = true;
             return;
         }
-        if request.awaits_holder() || request.awaits_room() {
+        if request.awaits_holder() || request.ended() {
             return;
         }
-        placements.check(self.desk, request, &avoided);
+        // Nodes may have joined while it waited, which it was not told to avoid.
+        let avoided = if client.was_queued { Vec::new() } else { avoided };
+        placements.check(self.desk, request, &avoided, client.was_queued);
         let Some(Placement { prefill, assignment, .. }) = placement else { return };
         // The product gives a day. Here it is what the client has left, so that nodes see deadlines pass.
         assignment.ticket.budget_us = client.until.since(self.desk.now);

@@ -77,6 +77,7 @@ impl Coordinator {
             match act {
                 Act::Send(link, frame) => frames.push((link, frame)),
                 Act::Gateway(from, event) => self.feed(now, event.attempt().request, RequestInput::Event(from, event)),
+                Act::Wake(id) => self.feed(now, id, RequestInput::Tick),
                 Act::Share(_) => self.replica.shared(),
                 Act::Look => {}
                 _ => panic!("a coordinator does what this world lacks"),

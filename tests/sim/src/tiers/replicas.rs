@@ -115,9 +115,6 @@ impl World {
         let gateway = Gateway::serving(id, models, self.coordinators.cluster.clone(), Default::default(), routing);
         let info = ReplicaInfo { http_address: format!("gateway-{id}"), pid: 0, instance: self.now.0.into() };
         let machines = Stepped::new(now, &gateway, DutiesSetup::new(info, || tenant_key(0)));
-        if self.coordinators.policy.is_some() {
-            gateway.enable_queue(machines.waker());
-        }
         self.coordinators.replicas[at] = Some(Replica { gateway, machines, timer: None, proposals: VecDeque::new() });
     }
 

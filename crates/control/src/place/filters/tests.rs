@@ -11,6 +11,7 @@ use super::*;
 use crate::hash_cache::HashCache;
 use crate::place::NotPlaced;
 use crate::place::world::{PROMPT_TOKENS, World, adapter, join, load};
+use crate::request::RequestState;
 use crate::types::RequestSpec;
 
 impl World {

@@ -6,8 +6,7 @@ use millrace_admin::health::PairFault;
 use millrace_cluster::cluster::{Command, NodeState};
 use millrace_types::ids::RequestId;
 use millrace_types::message::{
-    AttemptFailed, BlockOp, Delta, FailKind, Frame, LoadEnd, LoadSource, PrefillStats, Reads, ScoredToken, ShortLoad, TierLoad,
-    TokenOut,
+    AttemptFailed, BlockOp, Delta, FailKind, Frame, LoadEnd, LoadSource, PrefillStats, Reads, ScoredToken, ShortLoad, TokenOut,
 };
 
 use super::*;
@@ -78,7 +77,6 @@ impl Scene {
             self.world.now += STEP;
             let world = &self.world;
             for node in &self.heard {
-                world.gateway.nodes.reported_tiers(node.name, node.link, TierLoad::default());
                 world.heartbeat(*node, load(self.ns_per_token, 1000));
             }
             if (world.now - self.began).subsec_millis() == 0 && !self.renewed.is_empty() {

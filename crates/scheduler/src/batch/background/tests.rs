@@ -129,7 +129,7 @@ fn alone_it_takes_short_steps_counts_in_no_load_and_is_hit() {
     assert_eq!(bench.begin(), [(BACKGROUND, 28)]);
     let Load { queued_tokens, running, waiting, free_blocks, evictable_blocks, .. } = bench.batch.load();
     assert_eq!((queued_tokens, running, waiting, free_blocks + evictable_blocks), (0, 0, 0, 64));
-    assert_eq!(bench.batch.work(bench.now, &bench.curve), millrace_types::message::Work::default());
+    assert_eq!(bench.batch.work(bench.now, &bench.curve).0, millrace_types::message::Work::default());
     bench.end();
     assert_eq!(bench.steps(3), [vec![(BACKGROUND, 28)], vec![(BACKGROUND, 12)], vec![]]);
     assert!(bench.batch.is_idle() && bench.ends == ["computed"]);

@@ -1,8 +1,8 @@
 //! Divides a node's time between its two phases, and describes its steps to gateways.
 
 use millrace_types::ids::Time;
+use millrace_types::message::StepTimes;
 use millrace_types::message::{StepCurve, StepShape};
-use millrace_types::message::{StepModel, StepTimes};
 
 use super::Smoothed;
 use super::fit::Fit;
@@ -25,7 +25,6 @@ pub(super) struct Shape {
 #[derive(Debug, Default)]
 pub(in crate::node) struct Meter {
     pub(in crate::node) fit: Fit,
-    sequence_context: Smoothed,
     /// For each decoding sequence and step.
     draft_rows: Smoothed,
     accepted: Smoothed,
@@ -43,7 +42,6 @@ impl Meter {
             StepShape { sequences: step.sequences.max(others.sequences), context: step.context.max(others.context), ..step };
         self.fit.add(round, elapsed);
         if sequences > 0.0 {
-            self.sequence_context.add(step.context / step.sequences);
             self.draft_rows.add(draft_rows as f64 / sequences);
             self.accepted.add(accepted as f64 / sequences);
         }
@@ -88,18 +86,6 @@ impl Meter {
         let [knows_decode, knows_prefill] = self.fit.knows();
         StepTimes { terms_ps: terms.map(|us| (us * 1e6) as u64), knows_decode, knows_prefill }
     }
-
-    /// A line through the step times of sequences like the recent ones.
-    pub(in crate::node) fn step_model(&self) -> StepModel {
-        let (StepCurve(terms), context) = (self.fit.curve(), self.sequence_context.0.unwrap_or(0.0));
-        let sequence_units = self.sequence_context.0.map_or(0, |context| StepModel::units(context as u64));
-        let sequence_ps = (terms[StepTimes::SEQUENCE] + terms[StepTimes::CONTEXT] * context) * 1e6;
-        StepModel {
-            floor_us: terms[StepTimes::FLOOR] as u64,
-            ps_per_unit: (sequence_ps as u64).checked_div(sequence_units).unwrap_or(0),
-            sequence_units,
-        }
-    }
 }
 
 #[cfg(test)]
@@ -121,8 +107,9 @@ mod tests {
     fn the_floor_and_the_slope_are_found() {
         let mut meter = Meter::default();
         run(&mut meter, Time(0), (0..400).map(|step| (0, [1, 20, 60, 5][step % 4])));
-        let step = meter.step_model();
-        assert!(step.floor_us.abs_diff(7_000) < 20 && step.step_us(100).abs_diff(17_000) < 100, "{step:?}");
+        let curve = meter.fit.curve();
+        let [floor_us, full_us] = [0.0, 100.0].map(|sequences| curve.decode_us(sequences, 1_750.0 * sequences));
+        assert!((floor_us - 7_000.0).abs() < 20.0 && (full_us - 17_000.0).abs() < 100.0, "{curve:?}");
     }
 
     #[test]

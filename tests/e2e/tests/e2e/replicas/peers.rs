@@ -13,7 +13,7 @@ use millrace_net::link::{Link, LinkReceiver};
 use millrace_net::pki::Identity;
 use millrace_types::ids::{BlockHash, Epoch, NodeId};
 use millrace_types::layout::KvDtype;
-use millrace_types::message::{BlockOp, Delta, Frame, Hello, Join, LinkPurpose, Load, ModelIdentity, Role};
+use millrace_types::message::{BlockOp, Delta, Frame, Hello, Join, LinkPurpose, Load, ModelIdentity, NodeReport, Role};
 use serde_json::{Value, json};
 
 /// Replicas that a cluster begins with.
@@ -105,7 +105,7 @@ impl Peer {
     pub async fn recv(&mut self) -> Frame {
         let is_unasked = |frame: &Frame| {
             matches!(frame, Frame::Ping | Frame::Replicas(_) | Frame::Standby(_) | Frame::QueueReport(_))
-                || matches!(frame, Frame::StoragePolicy(_) | Frame::Tenants(_) | Frame::Successor(..))
+                || matches!(frame, Frame::StoragePolicy(_) | Frame::Tenants(_) | Frame::TenantWeights(_) | Frame::Successor(..))
         };
         self.find(|frame| (!is_unasked(&frame)).then_some(frame)).await
     }
@@ -218,7 +218,7 @@ pub fn beat(links: Vec<Link>, node: NodeId, epoch: Epoch) -> tokio::task::JoinHa
         let load = Load { free_blocks: 60, evictable_blocks: 1, total_blocks: 64, ..Load::default() };
         loop {
             for link in &links {
-                let _ = link.send_frame(&Frame::Heartbeat { node, epoch, load });
+                let _ = link.send_frame(&Frame::NodeReport(NodeReport::new((node, epoch), Role::Decode, load)));
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }

@@ -266,7 +266,9 @@ impl Ledger {
         let mut reading = std::mem::take(&mut self.readings[place.index()]);
         let files = files(world, place);
         let mut most_blocks = reading.blocks.len();
-        for block in files.iter().filter(|(file, _)| !reading.files.contains_key(file)).flat_map(|(_, blocks)| blocks) {
+
+        // A file may have been replaced by another of its name.
+        for block in files.iter().filter(|(file, blocks)| reading.files.get(file) != Some(blocks)).flat_map(|(_, blocks)| blocks) {
             let count = reading.blocks.entry(*block).or_default();
             *count += 1;
             if *count == 1 {
@@ -274,7 +276,7 @@ impl Ledger {
             }
         }
         let mut lost = Vec::new();
-        for block in reading.files.iter().filter(|(file, _)| !files.contains_key(file)).flat_map(|(_, blocks)| blocks) {
+        for block in reading.files.iter().filter(|(file, blocks)| files.get(file) != Some(blocks)).flat_map(|(_, blocks)| blocks) {
             let count = reading.blocks.get_mut(block).expect("the blocks of each file are counted");
             *count -= 1;
             if *count == 0 {

@@ -1,4 +1,4 @@
-//! What a queue knows of its model's nodes as a whole. The router looks at single nodes.
+//! What a dispatcher knows of its model's nodes as a whole. The router looks at single nodes.
 
 use std::time::{Duration, Instant};
 
@@ -19,6 +19,8 @@ pub(crate) struct Capacity {
     pub cache_blocks: Option<u64>,
     /// The blocks that their pools hold without storage.
     pub memory_blocks: u64,
+    /// The blocks of their sequences that continue no session.
+    pub one_shot_blocks: u64,
     /// What their storage reads together; `None` until a node has measured it.
     pub read_blocks_per_s: Option<f64>,
     pub queued_read_blocks: u64,
@@ -111,8 +113,9 @@ impl Gateway {
             capacity.session_wait_max = Duration::from_millis(cluster.config().get(Setting::SessionWaitMax));
         }
 
-        let timed = Vec::from_iter(usable.iter().filter_map(|node| Some(self.nodes.work(node)?.times)));
-        capacity.times = priced_times(&timed);
+        let works = Vec::from_iter(usable.iter().filter_map(|node| self.nodes.work(node)));
+        capacity.times = priced_times(&Vec::from_iter(works.iter().map(|work| work.times)));
+        capacity.one_shot_blocks = works.iter().map(|work| u64::from(work.one_shot_blocks)).sum();
         let caches = self.caches(&usable);
         capacity.cache_blocks = caches.capacity_blocks();
         capacity.memory_blocks = caches.memory_blocks();

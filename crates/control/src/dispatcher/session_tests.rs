@@ -1,25 +1,33 @@
-//! Sessions at the queues of three gateways, one rule at a time. The simulators have them under load.
+//! Sessions at the dispatchers of three gateways, one rule at a time. The judge has them under load.
 
-use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
+use millrace_types::identity::TenantKey;
 use millrace_types::ids::{AttemptId, BlockHash, NodeId, RequestId};
-use millrace_types::message::{CacheUse, PrefillStats, QueuedTurn, SessionReport, TokenOut};
+use millrace_types::message::{PrefillStats, QueuedTurn, SessionReport, TokenOut};
 
-use super::Capacity;
-use super::fair::{Arrival, FairQueue, Limit, Reports};
-use super::tests::arrival;
-use crate::sessions::SessionStats;
+use super::{Capacity, Context, Dispatcher, Verdict};
+use crate::place::Applicant;
+use crate::place::world::World;
+use crate::request::RequestState;
+use crate::sessions::{NodeTurn, SessionStats, Turn};
+use crate::types::RequestSpec;
 
 const SECOND: Duration = Duration::from_secs(1);
 const TICK: Duration = Duration::from_millis(250);
-const WAIT_MAX: Duration = Duration::from_secs(40);
-const SLO: Limit = Limit { ttft: Some(Duration::from_secs(10)), serves_late: false, is_clients: false };
+const WAIT_MAX: Duration = Duration::from_secs(80);
+/// The wait after which a whole history takes a place.
+const PRICED_WAIT: Duration = Duration::from_secs(48);
+const SLO: Option<Duration> = Some(Duration::from_secs(10));
 const BLOCK_TOKENS: u32 = 1000;
-/// Ten histories fill the caches to their limit.
+/// Ten histories fill the caches to their limit. Each takes 10 s to compute.
 const HISTORY_BLOCKS: u32 = 100;
-const CACHE_BLOCKS: u64 = 1087;
+const CACHE_BLOCKS: u64 = 1137;
+
+fn key(tenant: &str) -> TenantKey {
+    TenantKey([tenant.as_bytes()[0]; 32])
+}
 
 /// A prompt that is `shared` blocks of a system prompt and `own` blocks of the conversation `chain`.
 #[derive(Clone, Copy, Default)]
@@ -34,7 +42,7 @@ struct Ask {
     shared: u32,
     own: u32,
     cached: u32,
-    limit: Option<Limit>,
+    ttft_max: Option<Duration>,
 }
 
 /// The first turn of a session with an id.
@@ -51,7 +59,8 @@ fn later(chain: u64) -> Ask {
 type Sent = (usize, RequestId);
 
 struct Cluster {
-    gateways: [FairQueue; 3],
+    world: World,
+    gateways: [Dispatcher; 3],
     capacity: Capacity,
     tenants: Vec<&'static str>,
     /// The turns that the node keeps reporting.
@@ -69,13 +78,20 @@ impl Cluster {
             memory_blocks: CACHE_BLOCKS,
             block_tokens: BLOCK_TOKENS,
             largest_pool_tokens: 400_000,
-            measured: (1, 1000),
+            measured: (1, 100_000),
             session_wait_max: WAIT_MAX,
             ..Capacity::default()
         };
         let tenants = vec!["a", "b", "c"];
-        let mut cluster =
-            Self { gateways: Default::default(), capacity, tenants, running: Vec::new(), now: Instant::now(), requests: 0 };
+        let mut cluster = Self {
+            world: World::new(),
+            gateways: Default::default(),
+            capacity,
+            tenants,
+            running: Vec::new(),
+            now: Instant::now(),
+            requests: 0,
+        };
         cluster.pass(TICK);
         cluster
     }
@@ -93,21 +109,33 @@ impl Cluster {
     }
 
     fn pass(&mut self, time: Duration) {
-        let weights: BTreeMap<_, _> = self.tenants.iter().map(|tenant| (arrival(tenant).owner, 1)).collect();
         let end = self.now + time;
         while self.now < end {
             self.now += TICK;
             for sent in self.running.clone() {
                 self.report(sent, None);
             }
-            let mut relayed = CacheUse::default();
-            for gateway in &mut self.gateways {
-                gateway.tick(self.now);
-                gateway.update(self.now, self.capacity, &weights, |_| 0);
-                relayed.queued_turns.extend(gateway.take_queued_turns(self.now));
+            let mut relayed = Vec::new();
+            for gateway in 0..3 {
+                self.update(gateway);
+                relayed.extend(self.gateways[gateway].take_queued_turns(self.now));
             }
-            self.broadcast(&relayed);
+            self.relay(&relayed);
         }
+    }
+
+    fn update(&mut self, gateway: usize) {
+        let dispatcher = &mut self.gateways[gateway];
+        dispatcher.capacity = self.capacity.or_last(&dispatcher.capacity);
+        dispatcher.sessions.tick(self.now);
+        let weight_of = |owner| self.tenants.iter().any(|tenant| key(tenant).owner() == owner).then_some(1);
+        dispatcher.sessions.update(self.now, dispatcher.capacity, weight_of);
+    }
+
+    fn call(&mut self, gateway: usize, call: impl FnOnce(&mut Dispatcher, Context)) {
+        let shared = &self.world.gateway;
+        let cx = Context { now: self.now, gateway: shared, served: &shared.served, cluster: &shared.cluster.read() };
+        call(&mut self.gateways[gateway], cx);
     }
 
     /// Lets time pass while these sessions take a turn every second.
@@ -124,36 +152,43 @@ impl Cluster {
         let block = |chain: u64, at: u32| BlockHash((u128::from(chain) << 32 | u128::from(at)).to_le_bytes());
         let hashes: Vec<_> = (0..ask.shared).map(|at| block(0, at)).chain((0..ask.own).map(|at| block(ask.chain, at))).collect();
         self.requests += 1;
-        let arrival = Arrival {
-            id: RequestId(self.requests),
-            names: &hashes,
-            tokens: hashes.len() as u32 * BLOCK_TOKENS + 1,
-            block_tokens: BLOCK_TOKENS,
-            cached_blocks: ask.cached,
-            session: Some(ask.id),
-            parent_session: ask.parent,
-            priority: ask.priority,
-            is_flex: ask.is_flex,
-            limit: ask.limit,
-            held_max: 30,
-            ..arrival(ask.tenant)
-        };
-        self.gateways[ask.gateway].arrive(self.now, arrival);
-        self.accept_offers();
-        (ask.gateway, RequestId(self.requests))
+        let id = RequestId(self.requests);
+        let mut spec = RequestSpec::greedy(ask.tenant.into(), vec![0; hashes.len() * BLOCK_TOKENS as usize + 1], 1);
+        spec.session = ask.id;
+        spec.parent_session = ask.parent;
+        spec.priority = ask.priority;
+        spec.is_flex = ask.is_flex;
+        spec.ttft_max = ask.ttft_max;
+
+        let request = RequestState::new(self.now, id, spec);
+        let applicant = Applicant::new(self.now, &self.world.gateway, &request, key(ask.tenant), hashes);
+        self.call(ask.gateway, |dispatcher, cx| dispatcher.enqueue(cx, applicant, ask.cached));
+        self.review_holds();
+        (ask.gateway, id)
     }
 
-    /// The node has space for every request that session admission lets through.
-    fn accept_offers(&mut self) {
-        for gateway in &mut self.gateways {
-            while let Some(id) = gateway.open_offer() {
-                gateway.accept(self.now, id);
-            }
+    fn review_holds(&mut self) {
+        for gateway in 0..3 {
+            self.call(gateway, |dispatcher, cx| {
+                dispatcher.review_holds(cx);
+
+                // The node has space for every request that session admission lets through.
+                let admitted = Vec::from_iter(dispatcher.waiting.iter().filter(|(_, waiter)| !waiter.is_held).map(|(id, _)| *id));
+                admitted.into_iter().for_each(|id| _ = dispatcher.end_wait(id));
+            });
         }
     }
 
-    fn is_admitted(&self, (gateway, id): Sent) -> bool {
-        !self.gateways[gateway].is_held(id)
+    fn is_admitted(&self, sent @ (gateway, id): Sent) -> bool {
+        !self.gateways[gateway].waiting.contains_key(&id) && !self.is_refused(sent)
+    }
+
+    fn is_refused(&self, (gateway, id): Sent) -> bool {
+        matches!(self.gateways[gateway].verdicts.get(&id), Some(Verdict::SessionsFull(_)))
+    }
+
+    fn turn_of(&self, (gateway, id): Sent) -> Turn {
+        self.gateways[gateway].requests[&id].turn.clone().unwrap()
     }
 
     fn admits(&mut self, ask: Ask) -> bool {
@@ -165,33 +200,34 @@ impl Cluster {
         self.gateways[gateway].close(self.now, id);
     }
 
-    fn broadcast(&mut self, cache: &CacheUse) {
+    fn relay(&mut self, turns: &[QueuedTurn]) {
         for gateway in &mut self.gateways {
-            gateway.hear_sessions(self.now, NodeId(1), Reports::take_from(&mut cache.clone()));
+            turns.iter().for_each(|turn| gateway.sessions.hear_queued(self.now, turn.clone()));
         }
-        self.accept_offers();
+        self.review_holds();
     }
 
     /// The request's node tells every gateway of it.
-    fn report(&mut self, (gateway, id): Sent, idle_us: Option<u64>) {
-        let turn = self.gateways[gateway].turn(id).unwrap();
-        let mut cache = CacheUse::default();
-        cache.sessions.extend(turn.announcement().map(|record| SessionReport::new(turn.owner, record, idle_us)));
-        cache.session_ranks.push(turn.rank);
-        cache.session_requests.push(Some(id));
-        self.broadcast(&cache);
+    fn report(&mut self, sent: Sent, idle_us: Option<u64>) {
+        let turn = self.turn_of(sent);
+        let Some(record) = turn.announcement() else { return };
+        for gateway in &mut self.gateways {
+            let report = SessionReport::new(turn.owner, record.clone(), idle_us);
+            gateway.sessions.hear(self.now, NodeId(1), NodeTurn { report, rank: turn.rank, request: Some(sent.1) });
+        }
+        self.review_holds();
     }
 
     /// Runs a turn up to its first token, and returns how long its KV is retained.
     fn start(&mut self, ask: Ask) -> u32 {
         let sent @ (gateway, id) = self.send(ask);
-        let grant = self.gateways[gateway].grant(id).expect("the turn is admitted");
+        assert!(self.is_admitted(sent), "the turn of session {} waits", ask.chain);
         self.report(sent, None);
         let attempt = AttemptId { request: id, attempt: 0 };
         let token = TokenOut { attempt, index: 0, token: 1, logprob: 0.0, prefill: Some(PrefillStats::default()), finish: None };
         self.gateways[gateway].token(self.now, &token);
         self.running.push(sent);
-        grant.keep_s
+        self.turn_of(sent).keep_s()
     }
 
     /// Ends the turn that started last.
@@ -205,10 +241,6 @@ impl Cluster {
         let keep_s = self.start(ask);
         self.finish();
         keep_s
-    }
-
-    fn refusal(&mut self, (gateway, id): Sent) -> Option<String> {
-        self.gateways[gateway].refuse_session(self.now, id)
     }
 
     fn stats(&self, gateway: usize) -> SessionStats {
@@ -241,7 +273,7 @@ fn a_full_and_busy_cluster_holds_new_sessions_and_nothing_else() {
         ("a subagent of nobody", Ask { parent: 77, ..first(20) }, false),
         ("a session with a higher priority", Ask { priority: -1, ..first(20) }, true),
         ("a one-shot request", Ask { id: 0, ..first(20) }, true),
-        ("a short chat", Ask { own: 4, ..first(20) }, true),
+        ("a short chat", Ask { own: 2, ..first(20) }, true),
         ("another tenant's session", Ask { tenant: "b", ..first(20) }, true),
     ];
     for (case, ask, is_admitted) in cases {
@@ -257,8 +289,8 @@ fn an_idle_node_runs_the_oldest_turn_that_does_not_fit_and_keeps_nothing_of_it()
     let younger = cluster.send(Ask { gateway: 1, ..first(21) });
     cluster.finish();
     assert_eq!([older, younger].map(|sent| cluster.is_admitted(sent)), [true, false]);
-    let grant = cluster.gateways[2].grant(older.1).unwrap();
-    assert_eq!((grant.rank.is_outside, grant.keep_s), (true, 0));
+    let turn = cluster.turn_of(older);
+    assert_eq!((turn.rank.is_outside, turn.keep_s()), (true, 0));
     assert!(cluster.admits(later(10)));
 }
 
@@ -267,6 +299,7 @@ fn the_youngest_session_waits_when_older_ones_grow() {
     let mut cluster = Cluster::full();
     cluster.pass_with(2 * SECOND, 2..=10);
     cluster.turn(Ask { own: 2 * HISTORY_BLOCKS, ..later(2) });
+    cluster.pass(TICK);
     assert_eq!([10, 9].map(|chain| cluster.admits(Ask { gateway: 2, ..later(chain) })), [false, true]);
 }
 
@@ -314,7 +347,7 @@ fn room_goes_to_the_oldest_session_at_any_gateway() {
             cluster.pass_with(SECOND, 2..=10);
             sent
         });
-        cluster.pass_with(6 * SECOND, 2..=9);
+        cluster.pass_with(10 * SECOND, 2..=9);
         assert_eq!(waiting.map(|sent| cluster.is_admitted(sent)), [true, false, false], "{gateways:?}");
     }
 }
@@ -322,15 +355,14 @@ fn room_goes_to_the_oldest_session_at_any_gateway() {
 #[test]
 fn a_refused_session_keeps_its_place_at_another_gateway() {
     let mut cluster = Cluster::full();
-    let sent = cluster.send(Ask { limit: Some(SLO), ..first(20) });
-    cluster.pass_with(4 * SECOND, 2..=10);
-    assert_eq!(cluster.refusal(sent), None);
+    let sent = cluster.send(Ask { ttft_max: SLO, ..first(20) });
+    cluster.pass_with(10 * SECOND, 2..=10);
+    assert!(!cluster.is_refused(sent));
     cluster.pass_with(SECOND, 2..=10);
-    assert!(cluster.gateways[0].take_released().contains(&sent.1), "the request is woken");
-    assert!(cluster.refusal(sent).unwrap().contains("the KV caches are full"));
+    assert!(cluster.is_refused(sent) && cluster.gateways[0].woken.contains(&sent.1));
     cluster.close(sent);
     let stats = cluster.stats(0);
-    assert_eq!((stats.delayed, stats.refused, stats.abandoned, stats.delayed_us), (1, 1, 0, 5_000_000));
+    assert_eq!((stats.delayed, stats.refused, stats.abandoned, stats.delayed_us), (1, 1, 0, 10_250_000));
     let younger = cluster.send(Ask { gateway: 1, ..first(21) });
     cluster.pass_with(15 * SECOND, 2..=10);
     let retry = cluster.send(Ask { gateway: 2, ..first(20) });
@@ -342,33 +374,53 @@ fn a_refused_session_keeps_its_place_at_another_gateway() {
 fn the_wait_is_bounded_over_all_tries_and_ends_in_no_refusal() {
     let mut cluster = Cluster::full();
     let sent = cluster.send(first(20));
-    cluster.pass_with(WAIT_MAX / 2, 2..=10);
+    cluster.pass_with(PRICED_WAIT / 2, 2..=10);
     cluster.close(sent);
     assert_eq!(cluster.stats(0).abandoned, 1);
     cluster.pass(TICK);
     let retry = cluster.send(Ask { gateway: 1, ..first(20) });
-    cluster.pass_with(WAIT_MAX / 2 - SECOND, 2..=10);
-    assert_eq!((cluster.refusal(retry), cluster.is_admitted(retry)), (None, false));
+    cluster.pass_with(PRICED_WAIT / 2 - SECOND, 2..=10);
+    assert!(!cluster.is_refused(retry) && !cluster.is_admitted(retry));
     cluster.pass_with(SECOND, 2..=10);
     assert!(cluster.is_admitted(retry));
 }
 
 #[test]
-fn a_stream_that_has_begun_and_a_session_that_lost_its_history_are_not_refused() {
+fn a_session_that_has_begun_runs_without_room_before_it_would_be_refused() {
     let mut cluster = Cluster::full();
     cluster.capacity.cache_blocks = Some(1000);
     cluster.pass(SECOND);
-    let waiting = [10, 20].map(|chain| cluster.send(Ask { limit: Some(SLO), ..first(chain) }));
-    cluster.gateways[0].serve_late(waiting[1].1);
+    let [begun, new] = [10, 20].map(|chain| cluster.send(Ask { ttft_max: SLO, ..first(chain) }));
+    assert!(!cluster.is_admitted(begun));
     cluster.pass_with(12 * SECOND, 2..=9);
-    assert_eq!(waiting.map(|sent| (cluster.refusal(sent), cluster.is_admitted(sent))), [(None, false), (None, false)]);
+    assert!(cluster.is_admitted(begun) && cluster.is_refused(new));
 }
 
 #[test]
-fn waiting_sessions_leave_the_gateways_places_to_running_ones() {
+fn a_wait_for_room_follows_the_price_of_the_history() {
     let mut cluster = Cluster::full();
-    let waiting: Vec<_> = (20..52).map(|chain| cluster.send(first(chain))).collect();
-    assert_eq!(waiting.into_iter().position(|sent| cluster.refusal(sent).is_some()), Some(30));
+    let [small, large] = [Ask { own: 4, ..first(20) }, first(21)].map(|ask| cluster.send(ask));
+    assert!(!cluster.is_admitted(small));
+    cluster.pass_with(3 * SECOND, 2..=10);
+    assert_eq!([small, large].map(|sent| cluster.is_admitted(sent)), [true, false]);
+}
+
+#[test]
+fn a_history_that_has_waited_takes_the_place_of_the_last() {
+    let mut cluster = Cluster::full();
+    let sent = cluster.send(first(20));
+    cluster.pass_with(PRICED_WAIT - SECOND, 2..=10);
+    cluster.pass(2 * SECOND);
+    assert!(cluster.is_admitted(sent));
+    assert_eq!([10, 9].map(|chain| cluster.admits(later(chain))), [false, true]);
+}
+
+#[test]
+fn many_tenants_fill_the_caches_no_more_than_one() {
+    let mut cluster = Cluster::new();
+    cluster.tenants = vec!["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l"];
+    let admitted = (1..).zip(cluster.tenants.clone()).filter(|(chain, tenant)| cluster.admits(Ask { tenant, ..first(*chain) }));
+    assert_eq!(admitted.count(), 10);
 }
 
 #[test]
@@ -401,18 +453,18 @@ fn without_pauses_storage_counts_by_what_it_reads_during_a_turn() {
     cluster.pass(10 * SECOND);
     cluster.finish();
     cluster.pass(TICK);
-    assert_eq!([0, 1].map(|gateway| cluster.stats(gateway).blocks_max), [Some((CACHE_BLOCKS + 250) * 92 / 100); 2]);
+    assert_eq!([0, 1].map(|gateway| cluster.stats(gateway).blocks_max), [Some((CACHE_BLOCKS + 250) * 88 / 100); 2]);
 
-    for (queued_blocks, stored_blocks) in [(100, 50), (1000, 0)] {
+    for (queued_blocks, stored_blocks) in [(25, 150), (1000, 0)] {
         cluster.capacity.queued_read_blocks = queued_blocks;
         cluster.pass(TICK);
-        assert_eq!(cluster.stats(0).blocks_max, Some((CACHE_BLOCKS + stored_blocks) * 92 / 100));
+        assert_eq!(cluster.stats(0).blocks_max, Some((CACHE_BLOCKS + stored_blocks) * 88 / 100));
     }
 }
 
 #[test]
-fn a_history_counts_for_its_tenants_pauses_unless_recomputing_is_cheaper() {
-    for (pauses_s, keep_s) in [([0, 0], 2), ([3, 3], 5), ([1, 7], 13), ([100, 100], 0)] {
+fn a_history_counts_for_its_tenants_pauses_up_to_the_time_to_fill_the_pool() {
+    for (pauses_s, keep_s) in [([0, 0], 3), ([3, 3], 6), ([1, 7], 13), ([200, 200], 123)] {
         let mut cluster = Cluster::new();
         for pause_s in pauses_s.repeat(5) {
             cluster.turn(later(1));
@@ -425,8 +477,8 @@ fn a_history_counts_for_its_tenants_pauses_unless_recomputing_is_cheaper() {
 #[test]
 fn a_tenant_cannot_keep_others_out_and_they_cannot_take_more_than_their_share() {
     let mut cluster = Cluster::full();
-    assert_eq!((20..40).filter(|chain| cluster.admits(Ask { tenant: "b", ..first(*chain) })).count(), 5);
-    assert_eq!([6, 5].map(|chain| cluster.admits(later(chain))), [false, true]);
+    assert_eq!((20..40).filter(|chain| cluster.admits(Ask { tenant: "b", ..first(*chain) })).count(), 4);
+    assert_eq!([7, 6].map(|chain| cluster.admits(later(chain))), [false, true]);
     assert!(cluster.admits(Ask { tenant: "c", ..first(40) }));
 }
 
@@ -473,7 +525,7 @@ fn neither_an_unknown_capacity_nor_a_stall_admits_a_session() {
     cluster.now += 20 * SECOND;
     cluster.pass(4 * SECOND);
     assert!(!cluster.is_admitted(held));
-    cluster.pass(2 * SECOND);
+    cluster.pass(8 * SECOND);
     assert!(cluster.is_admitted(held), "the sessions that paused have not come back");
 }
 
@@ -482,7 +534,7 @@ fn a_gateway_that_often_stalls_still_ends_sessions() {
     let mut cluster = Cluster::full();
     cluster.finish();
     cluster.capacity.is_stale = true;
-    for _ in 0..8 {
+    for _ in 0..16 {
         cluster.now += SECOND;
         cluster.pass(SECOND);
     }
@@ -559,7 +611,7 @@ fn a_turn_that_its_node_drops_keeps_its_room_until_its_lease_ends() {
         assert!(!cluster.is_admitted(held));
 
         cluster.running.extend(is_retried.then_some(dropped));
-        cluster.pass(3 * SECOND);
+        cluster.pass(7 * SECOND);
         assert_eq!(cluster.is_admitted(held), !is_retried);
     }
 }
@@ -604,11 +656,10 @@ fn a_queued_turn_keeps_its_room_when_its_copy_is_cancelled() {
         cluster.start(first(chain));
     }
     let original = cluster.send(first(10));
-    let turn = cluster.gateways[0].turn(original.1).unwrap();
+    let turn = cluster.turn_of(original);
     let report = SessionReport::new(turn.owner, turn.announcement().unwrap(), None);
-    let mut relayed = CacheUse::default();
-    relayed.queued_turns.push(QueuedTurn { report, rank: turn.rank, is_held: false, waited_us: 0 });
-    cluster.broadcast(&relayed);
+    let relayed = [QueuedTurn { report, rank: turn.rank, is_held: false, waited_us: 0 }];
+    cluster.relay(&relayed);
 
     let held = [1, 2].map(|gateway| cluster.send(Ask { gateway, ..first(10 + gateway as u64) }));
     let copy = cluster.send(Ask { gateway: 1, ..first(10) });
@@ -624,11 +675,10 @@ fn a_queued_turn_keeps_its_room_when_its_copy_has_reached_a_node() {
         cluster.start(first(chain));
     }
     let original = cluster.send(first(10));
-    let turn = cluster.gateways[0].turn(original.1).unwrap();
+    let turn = cluster.turn_of(original);
     let report = SessionReport::new(turn.owner, turn.announcement().unwrap(), None);
-    let mut relayed = CacheUse::default();
-    relayed.queued_turns.push(QueuedTurn { report, rank: turn.rank, is_held: false, waited_us: 0 });
-    cluster.broadcast(&relayed);
+    let relayed = [QueuedTurn { report, rank: turn.rank, is_held: false, waited_us: 0 }];
+    cluster.relay(&relayed);
 
     let held = [1, 2].map(|gateway| cluster.send(Ask { gateway, ..first(10 + gateway as u64) }));
     let copy = cluster.send(Ask { gateway: 1, ..first(10) });
@@ -636,7 +686,7 @@ fn a_queued_turn_keeps_its_room_when_its_copy_has_reached_a_node() {
     cluster.report(copy, Some(0));
     cluster.close(copy);
     for _ in 0..15 {
-        cluster.broadcast(&relayed);
+        cluster.relay(&relayed);
         cluster.pass(2 * SECOND);
     }
     assert_eq!(held.map(|sent| cluster.is_admitted(sent)), [false; 2]);
@@ -650,8 +700,8 @@ fn a_turn_that_was_announced_in_a_stall_is_announced_again_at_once() {
     cluster.pass(TICK);
 
     cluster.capacity.is_stale = false;
-    let (now, weights) = (cluster.now + TICK, BTreeMap::from([(arrival("a").owner, 1)]));
-    cluster.gateways[0].update(now, cluster.capacity, &weights, |_| 0);
+    let now = cluster.now + TICK;
+    cluster.update(0);
     assert_eq!([now, now + TICK].map(|now| cluster.gateways[0].take_queued_turns(now).len()), [1, 0]);
 }
 
