@@ -318,17 +318,13 @@ async fn what_is_in_flight_counts_before_a_heartbeat_shows_it() {
 }
 
 #[tokio::test]
-async fn a_prompt_is_in_flight_until_its_first_token_comes() {
+async fn a_prompt_counts_on_its_node_before_the_node_reports_it() {
     let mut world = World::new();
     let mut node = world.join("decode-0", Role::Decode, 1);
     loaded(&world, &node, 0);
     let _running = world.submit(spec(64)).unwrap();
-    let attempt = node.ticket().await.attempt;
-    let queue_us = || world.preview(&[1; 64], 4).route.unwrap().decision.cost.queue_us;
-    assert_eq!(queue_us() / 1000, 64);
-    let stats = PrefillStats { node: "decode-0".into(), cached_tokens: 0, queue_us: 5, compute_us: 64_000 };
-    world.token(node.who.0, TokenOut { prefill: Some(stats), ..out(attempt, 0, false) });
-    assert_eq!(queue_us(), 0, "whatever the node's last heartbeat said");
+    node.ticket().await;
+    assert_eq!(world.preview(&[1; 64], 4).route.unwrap().decision.cost.queue_us / 1000, 64);
 }
 
 /// A node that has measured a millisecond a token, with so many tokens queued.

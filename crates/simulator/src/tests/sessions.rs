@@ -192,7 +192,7 @@ fn assert_a_loose_slo_changes_nothing(agents: usize, seeds: std::ops::Range<u64>
 
 #[test]
 fn an_slo_that_never_binds_changes_nothing() {
-    assert_a_loose_slo_changes_nothing(20, 4..5);
+    assert_a_loose_slo_changes_nothing(20, 4..7);
 }
 
 #[test]
