@@ -53,7 +53,7 @@ pub fn misses(mix: &Mix, only: &str) -> Vec<(&'static str, String)> {
 pub fn assert_holds(seed: u64, only: &str) -> String {
     let mix = Mix::new(seed);
     let missed = misses(&mix, only);
-    assert!(missed.is_empty(), "I33: {missed:?} in {mix}");
+    assert!(missed.is_empty(), "I35: {missed:?} in {mix}");
     mix.to_string()
 }
 

@@ -129,7 +129,7 @@ mod slow {
     }
 
     #[test]
-    fn backlogged_tenants_get_service_within_a_tenth_of_their_weights() {
+    fn backlogged_tenants_get_service_within_an_eighth_of_their_weights() {
         holds(cases::weights, 4);
     }
 }

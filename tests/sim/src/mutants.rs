@@ -49,7 +49,7 @@ struct Finding {
 }
 
 /// The invariants that a bug may break first: `I1` to `I8` as in [`crate::invariants`], or the machine whose `check()` stops.
-const fn breaks(bug: Bug) -> &'static [&'static str] {
+fn breaks(bug: Bug) -> &'static [&'static str] {
     match bug {
         Bug::SkipDigest | Bug::DecodeEarly | Bug::TokenOffByOne | Bug::PublishUnverified => &["I2"],
         Bug::HashWithoutParent | Bug::HashWithoutSalt | Bug::DigestWithoutPlace => &["I2"],
@@ -173,7 +173,7 @@ impl Mutant {
         (format!("{:?}", self.1), self.1.what())
     }
 
-    const fn breaks(self) -> &'static [&'static str] {
+    fn breaks(self) -> &'static [&'static str] {
         match self {
             Self(Area::Cluster, bug) => breaks(bug),
             Self(Area::Tier, Bug::LoadGateLeftOpen) => &["I1", "I2", "I5"],
@@ -197,7 +197,7 @@ impl Mutant {
             Self(Area::Queue, Bug::ReservationIgnored | Bug::ReservationsLocal) => &["I31"],
             Self(Area::Queue, Bug::ReservedTooEarly | Bug::WaitingTurnUnheard) => &["I31"],
             Self(Area::Queue, Bug::FlexLocal) => &["I32"],
-            Self(Area::Queue, bug) if breaks_property(bug).is_some() => &["I33"],
+            Self(Area::Queue, bug) if breaks_property(bug).is_some() => &["I35"],
             Self(Area::Queue, _) => &["I14"],
             Self(Area::Schedule, Bug::StoppedWithoutTarget) => &["I21"],
             Self(Area::Schedule, _) => &["I19"],

@@ -193,7 +193,7 @@ async fn ci_a_full_working_set_holds_only_new_sessions_at_every_gateway() {
     let session = |number| Conversation::new(&cluster, number, 3 * HISTORY_TOKENS).with_session_id();
     let mut turns = Vec::new();
     let mut full = empty;
-    while full.tokens + 3 * HISTORY_TOKENS <= full.limit_tokens {
+    while full.tokens + 2 * HISTORY_TOKENS <= full.limit_tokens {
         turns.push(agent(turns.len()).stream(gateways[turns.len() % 2]).await);
         full = WorkingSet::agreed(&gateways, |set| set.sessions == turns.len()).await;
         assert!(full.tokens >= turns.len() * HISTORY_TOKENS, "{full:?}");
