@@ -404,9 +404,11 @@ impl Store {
         self.base.begin_read(now, Job::Probe(probe));
     }
 
-    /// Whether this node has had to leave blocks out, so that a missing file may never have been written.
-    pub const fn has_dropped_blocks(&self) -> bool {
-        self.base.load.dropped_blocks > 0
+    /// Whether a tenant's chain may have a gap although no file was lost. This node may have had to leave blocks out, or a sweep may
+    /// have taken a chain's start while another node added to its end. Sweeps delete only for a quota, or from storage that fills up.
+    pub fn may_have_gaps(&self, owner: Owner) -> bool {
+        let (load, limit_bytes) = (&self.base.load, self.base.bytes_max().min(self.base.quotas.of(owner)));
+        load.dropped_blocks > 0 || load.bytes > limit_bytes / 2
     }
 
     /// A load has found blocks on shared storage after these, which were not there.

@@ -4,8 +4,7 @@ use millrace_control::history::Cause;
 use millrace_sim::tiers::histories::{Reached, run};
 
 /// One world of each kind, and mixed ones with hybrid models, one or three gateways, and shared, full or no storage.
-/// Seed 36 shows an open fault: a node reports files on full shared storage as damaged, which no fault has touched.
-const SEEDS: [u64; 19] = [1, 2, 3, 4, 5, 6, 7, 8, 9, 13, 14, 15, 17, 20, 26, 27, 29, 30, 39];
+const SEEDS: [u64; 20] = [1, 2, 3, 4, 5, 6, 7, 8, 9, 13, 14, 15, 17, 20, 26, 27, 29, 30, 36, 39];
 
 /// What the worlds must reach together, and how often at least.
 const FLOORS: &[(&str, u64)] = &[

@@ -10,7 +10,7 @@ use super::ends::TRIES_MAX;
 use super::plan::Plan;
 use super::{Load, Loader, Path, Purpose, Shortfall};
 use crate::batch::AfterLoad;
-use crate::tier::{Medium, Store};
+use crate::tier::Medium;
 
 /// The short loads that one attempt reports. Further blocks are added to the last.
 const SHORT_LOADS_MAX: usize = 64;
@@ -188,10 +188,9 @@ impl Loader<'_> {
         self.loads.loaded.get(&id).into_iter().flat_map(|report| &report.misses).map(run_end).max().unwrap_or(0)
     }
 
-    /// Sweeps shorten a chain from its end. So a file that was missing has been lost if this load found blocks after it, unless
-    /// the storage has been too slow to take every block.
+    /// A file that was missing has been lost if this load found blocks after it, unless the storage has gaps anyway.
     fn confirm_shared_gap(&mut self, id: AttemptId, load: &Load) {
-        if load.hits.shared == 0 || self.stores.store(Medium::Shared).is_some_and(Store::has_dropped_blocks) {
+        if load.hits.shared == 0 || self.stores.store(Medium::Shared).is_some_and(|shared| shared.may_have_gaps(load.chain.owner)) {
             return;
         }
         let Some(report) = self.loads.loaded.get_mut(&id) else { return };
