@@ -121,6 +121,8 @@ struct HostStorage {
     /// With [`Rates`]: when the reads so far end, and the writes.
     reading_until: Time,
     writing_until: Time,
+    /// With [`Rates`]: the time of all its reads so far.
+    total_read_us: u64,
     /// Its disk may have lost records of which its node does not know.
     has_silent_losses: bool,
     /// Each excuses the loss of some records of one file.
@@ -199,6 +201,11 @@ impl Storage {
     /// From now on one host reads and writes a block in so many microseconds. Call [`Self::fix_rates`] first.
     pub fn set_rates(&mut self, host: Host, read_us: u64, write_us: u64) {
         self.hosts[host].rates = Some(Rates { read_us, write_us });
+    }
+
+    /// The time that a host has spent reading at fixed rates.
+    pub fn total_read_us(&self, host: Host) -> u64 {
+        self.hosts[host].total_read_us
     }
 
     /// Each file of the model's records on a host's disk, or with `None` on shared storage, and the blocks that are intact in it.

@@ -209,6 +209,8 @@ impl History {
         let on_shared = |cause| Reason { place: Some(Place::Shared), ..Reason::of(cause) };
         match loss.cause {
             Some(Cause::Deleted) => Fate::Reported(self.deletion(missed, reason(Cause::Deleted))),
+            // A pool cannot tell a block that an operator has deleted from its disk from one that was never written.
+            Some(Cause::Unwritten) if self.was_deleted(missed) => Fate::Reported(self.deletion(missed, reason(Cause::Deleted))),
             Some(Cause::Unknown) => Fate::Unknown,
             Some(_) if planted(Bug::LostHistoryCalledNew) => Fate::Reported(Reason::of(Cause::New)),
             Some(cause) => Fate::Reported(reason(cause)),

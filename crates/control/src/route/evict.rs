@@ -43,9 +43,11 @@ impl Eviction {
     }
 }
 
-/// Whether a copy of so many blocks would evict a history of a node's working set that no shared storage keeps.
+/// Whether a copy of so many blocks would evict a history of a node's working set from its pool, and no shared storage keeps it.
+/// A disk does not count: its reads would soon be the node's limit.
 pub(super) fn displaces(node: &super::Candidate, copied_blocks: u32) -> bool {
     let Some(cache) = node.cache.filter(|cache| cache.working_set_blocks > 0) else { return false };
-    let free_blocks = cache.capacity_blocks.saturating_sub(cache.working_set_blocks).max(cache.spare_blocks);
+    let spare_blocks = if cache.memory_blocks < cache.capacity_blocks { 0 } else { cache.spare_blocks };
+    let free_blocks = cache.memory_blocks.saturating_sub(cache.working_set_blocks).max(spare_blocks);
     u64::from(copied_blocks) > free_blocks && node.tiers.as_ref().is_none_or(|tiers| tiers.load.shared.is_none())
 }

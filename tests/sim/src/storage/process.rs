@@ -129,6 +129,7 @@ impl Storage {
         match host.rates.or(self.rates) {
             Some(rates) if lane == Lane::Read => {
                 let blocks = if let Some(Job::ReadBatch(batch)) = task.read_job() { batch.hashes.len() as u64 } else { 1 };
+                host.total_read_us += blocks * rates.read_us;
                 host.reading_until = host.reading_until.max(host.hanging_until).max(access.now).after(blocks * rates.read_us);
                 host.reading_until.since(access.now)
             }

@@ -75,8 +75,6 @@ impl Loader<'_> {
     }
 
     /// Whether reading `read_blocks` blocks is better than computing those at `saved`. Storage of an unknown rate is tried.
-    ///
-    /// The reads of other loads do not count. If those loads were given up, their prompts would queue for the engine instead.
     /// A read loses no time while the engine computes the prompts that it has already.
     pub(super) fn reads_in_time(&self, load: &Load, medium: Medium, read_blocks: usize, saved: Range<usize>) -> bool {
         let bytes = read_blocks as u64 * self.stores.config().record_bytes;
@@ -105,12 +103,17 @@ impl Loader<'_> {
         }
         let hidden = store.hides(load.chain.owner, &load.chain.names);
         let with_later = blocks.start..blocks.end + load.purpose.later_blocks();
+
+        // Under overload, storage and the engine then work at once. A holder does not know how busy its peer's engine is.
+        let counts_queue = matches!(load.purpose, Purpose::Sequence | Purpose::Transfer);
+        let read_blocks = with_later.len() + if counts_queue { self.loads.queued_blocks(medium) as usize } else { 0 };
+
         let shortfall = if !store.is_up() {
             Shortfall::new(LoadEnd::StorageDown, blocks.end)
         } else if hidden.is_some() {
             plan.is_hidden_for_now |= hidden == Some(Hidden::ForNow);
             Shortfall::new(LoadEnd::Deleted, blocks.end)
-        } else if load.purpose.is_awaited() && !self.reads_in_time(load, medium, with_later.len(), with_later) {
+        } else if load.purpose.is_awaited() && !self.reads_in_time(load, medium, read_blocks, with_later) {
             Shortfall { read_bytes_per_s: self.read_rate(medium), ..Shortfall::new(LoadEnd::SlowStorage, blocks.end) }
         } else {
             plan.unplanned.start = blocks.end;

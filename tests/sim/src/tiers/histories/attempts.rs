@@ -81,6 +81,8 @@ pub(super) struct Attempt {
     pub blocks: Rc<[BlockHash]>,
     /// How many of them were on any node or volume at its placement, and not in its node's pool.
     pub blocks_to_load: usize,
+    /// The time that each host had spent reading at its placement.
+    pub earlier_read_us: [u64; HOSTS.len()],
     /// For each host, the leading blocks that the router should have known there.
     known_blocks: [usize; HOSTS.len()],
     /// The positions of the blocks that were damaged on its prefill node's disk, although that node still listed them.
@@ -182,6 +184,7 @@ impl Histories {
             prompt_tokens: ticket.tokens.len(),
             blocks: call.blocks.clone(),
             blocks_to_load: blocks.iter().filter(is_to_load).count(),
+            earlier_read_us: std::array::from_fn(|host| self.world.storage.total_read_us(host)),
             known_blocks,
             unnoticed_damage: self.unnoticed_damage(prefill, &call.blocks),
             progress: [Progress { tokens: 0, last_step: now }; HOSTS.len()],

@@ -284,8 +284,13 @@ impl Histories {
         let silent_us = self.lasted_us(attempt, |trouble| is_stored && trouble.pauses_storage_of(source) || is_cut(trouble));
         let is_silent = RATE_ERROR * silent_us >= self.compute_us(blocks).max(1);
         let reads_slowly = is_stored && self.happened(attempt.placed, |trouble| trouble.slows_reads_of(source));
+        // Its node has read for others meanwhile.
+        let read_us = self.world.storage.total_read_us(host) - attempt.earlier_read_us[host];
+        let is_queued = source == host && RATE_ERROR * read_us >= self.compute_us(blocks).max(1);
         match end {
-            LoadEnd::SlowStorage => is_stored && (reads_slowly || is_silent || self.awaited_slow_write(attempt, source)),
+            LoadEnd::SlowStorage => {
+                is_stored && (reads_slowly || is_silent || is_queued || self.awaited_slow_write(attempt, source))
+            }
             LoadEnd::StorageDown => is_stored && self.had_outage(source, attempt.placed),
             LoadEnd::Stalled => is_silent || reads_slowly || is_stored && self.awaited_slow_write(attempt, source),
             LoadEnd::HolderLost | LoadEnd::TransferFailed => {
