@@ -91,6 +91,8 @@ pub fn all() -> Vec<Load> {
         || users(Client { prompt_tokens: 20_000, added_tokens: 300, answer_tokens: 100, pause_us: 0, ..small_agent() }, 16);
     let narrow = Some(Spread { prompt: 0.3, answer: 0.3, ..Spread::default() });
     let huge = Client { kind: "prompts", prompt_tokens: 60_000, answer_tokens: 200, spread: narrow, ..chat() };
+    let conversation =
+        Client { prompt_tokens: 4000, added_tokens: 50, turns: 8, pause_us: 10 * SECOND_US, spread: narrow, ..chat() };
     let pinned = Shape { prefill_nodes: 2, pins_roles: true, ..cluster(1, 60_000) };
 
     vec![
@@ -103,6 +105,7 @@ pub fn all() -> Vec<Load> {
         Load::new("30 agents with long pauses", two(), 2500, &[agents(slow, 30)]),
         Load::new("16 restless agents", cluster(1, 150_000), 600, &[restless()]),
         Load::new("16 restless agents and a disk", Shape { disk_bytes_per_s: 5e9, ..cluster(1, 150_000) }, 600, &[restless()]),
+        Load::new("600 long conversations", two(), 200, &[users(conversation, 600)]),
         Load::new("400 chat users", two(), 100, &[users(chat(), 400)]),
         Load::new("300 chat users and 24 agents", two(), 600, &[agents(agent(), 24), users(chat(), 300)]),
         Load::new("prompts of 60,000", cluster(2, 140_000), 600, &[users(huge, 12)]),

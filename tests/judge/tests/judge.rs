@@ -53,6 +53,11 @@ fn quick_small_requests_of_any_gateway_do_not_starve_a_large_one() {
 }
 
 #[test]
+fn quick_a_light_tenants_burst_takes_only_its_share_of_a_node() {
+    holds(mixed::light_burst, 1);
+}
+
+#[test]
 fn quick_flex_work_is_free_capacity_at_every_gateway() {
     holds(mixed::flex_elsewhere, 2);
 }

@@ -23,7 +23,6 @@ pub(crate) struct Capacity {
     pub one_shot_blocks: u64,
     /// What their storage reads together; `None` until a node has measured it.
     pub read_blocks_per_s: Option<f64>,
-    pub queued_read_blocks: u64,
     /// The longest that a turn waits behind older sessions; zero if admission is off.
     pub session_wait_max: Duration,
     pub block_tokens: u32,
@@ -101,9 +100,6 @@ impl Gateway {
             }
             if let Some(tiers) = self.nodes.tiers(&node.name, node.epoch) {
                 capacity.has_shared_storage |= tiers.shared.is_some();
-                for (_, store) in tiers.stores() {
-                    capacity.queued_read_blocks += store.queued_read_bytes / self.model.layout.block_bytes() as u64;
-                }
                 read_rates.extend(tiers.disk.iter().chain(&tiers.shared).map(|store| store.read_bytes_per_s).max());
             }
         }

@@ -15,7 +15,7 @@ use crate::sessions::{Prompt, Turn, session_priority};
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Admission {
     Waits,
-    /// It has waited for its price, and now waits only for the turns that it pushes out.
+    /// It has waited for its price, and pushes out the last history in line.
     TakesPlace,
     Fits,
     /// It runs without room.
@@ -67,7 +67,7 @@ impl Dispatcher {
         self.sessions.rank_unless_it_fits(cx.now, turn);
 
         let admission = self.admission(cx, id);
-        if matches!(admission, Admission::Waits | Admission::TakesPlace) {
+        if admission == Admission::Waits {
             let turn = self.requests.get_mut(&id).and_then(|request| request.turn.as_mut()).expect("it has a turn");
             turn.rank.is_outside = true;
             self.sessions.hold(cx.now, turn);
@@ -88,21 +88,13 @@ impl Dispatcher {
     fn admission(&self, cx: Context, id: RequestId) -> Admission {
         let (request, waiter) = (&self.requests[&id], &self.waiting[&id]);
         let turn = request.turn.as_ref().expect("only turns are held");
-        let waited = request.waited(cx.now) + UPDATE_INTERVAL;
-        let is_over = waited >= self.capacity.session_wait_max && !planted(Bug::HeldForGood);
+        if self.sessions.has_room(turn) {
+            return Admission::Fits;
+        }
 
         // A refusal would end a session that has begun, so its turn leaves half of an SLO to the nodes.
         let is_nearly_late = waiter.ttft_slo.is_some_and(|slo| 2 * (waiter.waited(cx.now) + waiter.alone + UPDATE_INTERVAL) > slo);
         let must_meet_slo = !turn.is_first && is_nearly_late && !self.serves_late(cx, waiter);
-
-        let has_taken_place = waiter.is_held && !turn.rank.is_outside;
-        if has_taken_place {
-            let may_run = self.sessions.fits_beside_running(turn) || is_over || must_meet_slo;
-            return if may_run { Admission::Fits } else { Admission::Waits };
-        }
-        if self.sessions.has_room(turn) {
-            return Admission::Fits;
-        }
 
         // The router answers a prompt at once that fits no pool.
         let tokens = waiter.applicant.context_tokens();
@@ -119,7 +111,7 @@ impl Dispatcher {
         let wait = self.sessions.wait_for_room(turn, recompute);
         if wait <= UPDATE_INTERVAL {
             Admission::Outside
-        } else if waited >= wait && !planted(Bug::HeldForGood) {
+        } else if request.waited(cx.now) + UPDATE_INTERVAL >= wait && !planted(Bug::HeldForGood) {
             Admission::TakesPlace
         } else if self.sessions.has_spare_node(turn) {
             Admission::Outside
@@ -140,12 +132,9 @@ impl Dispatcher {
 
         let turn = self.requests.get_mut(&id).and_then(|request| request.turn.as_mut()).expect("only turns are admitted");
         if admission == Admission::TakesPlace {
-            self.sessions.take_place(now, turn);
-            self.set_held(now, id, true);
-            return self.follow(cx, id, self.admission(cx, id));
+            self.sessions.move_to_front(turn);
         }
-
-        self.sessions.admit(now, turn, admission == Admission::Fits);
+        self.sessions.admit(now, turn, admission != Admission::Outside);
         if waiter.is_held {
             self.totals.sessions.delayed_us += waiter.waited(now).as_micros() as u64;
             self.set_held(now, id, false);

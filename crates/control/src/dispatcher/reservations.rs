@@ -119,7 +119,4 @@ fn bind(reservation: &Reservation, passer: &Standing, node: &mut Candidate) {
 
     node.reserved.sequences += 1;
     node.reserved.blocks = node.reserved.blocks.saturating_add(reservation.blocks);
-    if reservation.lack == Lack::StepTime {
-        node.reserved.step_blocks = node.reserved.step_blocks.saturating_add(reservation.blocks);
-    }
 }

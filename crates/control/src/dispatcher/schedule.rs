@@ -176,23 +176,22 @@ impl Dispatcher {
     }
 
     fn leave_out_outranked(&self, waiter: &Waiter, node: &mut Candidate) {
-        // A tenant's part of a node is the larger of its parts of the pool and of the batch, for its weight.
+        // A tenant's share of a node is the larger of its shares of the pool and of the batch.
         let total_blocks = f64::from(node.view.load.total_blocks.max(1));
         let sequences_max = f64::from(node.report.map_or(u32::MAX, |report| report.sequences_max));
-        let share = |owner, blocks: u32, sequences: u32| {
-            let weight = self.accounts.weight(AccountId { is_flex: false, owner });
-            (f64::from(blocks) / total_blocks).max(f64::from(sequences) / sequences_max) / f64::from(weight)
-        };
+        let share = |part: &TenantWork| (f64::from(part.blocks) / total_blocks).max(f64::from(part.sequences) / sequences_max);
+        let weight = |owner| f64::from(self.accounts.weight(AccountId { is_flex: false, owner }));
         let owner = waiter.account.owner;
-        let own_parts = || node.tenants.iter().filter(|part| part.owner == owner);
-        let own_blocks = own_parts().fold(waiter.applicant.hashes.len() as u32 + 1, |sum, part| sum.saturating_add(part.blocks));
-        let own_share = share(owner, own_blocks, own_parts().fold(1, |sum, part| sum.saturating_add(part.sequences)));
+        let own_share: f64 = node.tenants.iter().filter(|part| part.owner == owner).map(share).sum();
 
         for mut part in node.tenants.clone().into_iter().filter(|part| self.outranks(waiter, part)) {
-            // A light tenant passes prompts, but takes a node's memory only up to an even share. Else its burst would take all.
-            let is_only_light = part.owner != owner && waiter.granted_priority >= 0;
-            if is_only_light && share(part.owner, part.blocks, part.sequences) <= own_share {
-                part = TenantWork { sequences: 0, context_tokens: 0, blocks: 0, ..part };
+            // A light tenant passes all prompts, but only the sequences beyond an even share. Else its burst would take the node.
+            if part.owner != owner && waiter.granted_priority >= 0 {
+                let even_share = (share(&part) + own_share) * weight(part.owner) / (weight(part.owner) + weight(owner));
+                let excess = (1.0 - even_share / share(&part)).max(0.0);
+                part.sequences = (f64::from(part.sequences) * excess) as u32;
+                part.blocks = (f64::from(part.blocks) * excess) as u32;
+                part.context_tokens = (part.context_tokens as f64 * excess) as u64;
             }
             node.leave_out(&part);
         }

@@ -401,7 +401,7 @@ fn a_wait_for_room_follows_the_price_of_the_history() {
     let mut cluster = Cluster::full();
     let [small, large] = [Ask { own: 4, ..first(20) }, first(21)].map(|ask| cluster.send(ask));
     assert!(!cluster.is_admitted(small));
-    cluster.pass_with(3 * SECOND, 2..=10);
+    cluster.pass_with(7 * SECOND, 2..=10);
     assert_eq!([small, large].map(|sent| cluster.is_admitted(sent)), [true, false]);
 }
 
@@ -434,7 +434,7 @@ fn turning_admission_off_ends_every_wait() {
 
 #[test]
 fn storage_counts_by_what_it_reads_during_a_pause() {
-    for (blocks_per_s, is_admitted) in [(10.0, false), (1000.0, true)] {
+    for (blocks_per_s, is_admitted) in [(500.0, false), (5000.0, true)] {
         let mut cluster = Cluster::full();
         cluster.capacity.cache_blocks = Some(100 * CACHE_BLOCKS);
         cluster.capacity.read_blocks_per_s = Some(blocks_per_s);
@@ -448,18 +448,12 @@ fn storage_counts_by_what_it_reads_during_a_pause() {
 fn without_pauses_storage_counts_by_what_it_reads_during_a_turn() {
     let mut cluster = Cluster::new();
     cluster.capacity.cache_blocks = Some(100 * CACHE_BLOCKS);
-    cluster.capacity.read_blocks_per_s = Some(100.0);
+    cluster.capacity.read_blocks_per_s = Some(1000.0);
     cluster.start(first(1));
     cluster.pass(10 * SECOND);
     cluster.finish();
     cluster.pass(TICK);
-    assert_eq!([0, 1].map(|gateway| cluster.stats(gateway).blocks_max), [Some((CACHE_BLOCKS + 250) * 88 / 100); 2]);
-
-    for (queued_blocks, stored_blocks) in [(25, 150), (1000, 0)] {
-        cluster.capacity.queued_read_blocks = queued_blocks;
-        cluster.pass(TICK);
-        assert_eq!(cluster.stats(0).blocks_max, Some((CACHE_BLOCKS + stored_blocks) * 88 / 100));
-    }
+    assert_eq!([0, 1].map(|gateway| cluster.stats(gateway).blocks_max), [Some(2500 * 88 / 100); 2]);
 }
 
 #[test]
@@ -650,46 +644,33 @@ fn a_stalled_gateway_keeps_the_room_of_a_first_turn_that_has_moved_to_another() 
 }
 
 #[test]
-fn a_queued_turn_keeps_its_room_when_its_copy_is_cancelled() {
-    let mut cluster = Cluster::new();
-    for chain in 1..=9 {
-        cluster.start(first(chain));
-    }
-    let original = cluster.send(first(10));
-    let turn = cluster.turn_of(original);
-    let report = SessionReport::new(turn.owner, turn.announcement().unwrap(), None);
-    let relayed = [QueuedTurn { report, rank: turn.rank, is_held: false, waited_us: 0 }];
-    cluster.relay(&relayed);
-
-    let held = [1, 2].map(|gateway| cluster.send(Ask { gateway, ..first(10 + gateway as u64) }));
-    let copy = cluster.send(Ask { gateway: 1, ..first(10) });
-    cluster.close(copy);
-    cluster.pass(2 * SECOND);
-    assert_eq!(held.map(|sent| cluster.is_admitted(sent)), [false; 2]);
-}
-
-#[test]
-fn a_queued_turn_keeps_its_room_when_its_copy_has_reached_a_node() {
-    let mut cluster = Cluster::new();
-    for chain in 1..=9 {
-        cluster.start(first(chain));
-    }
-    let original = cluster.send(first(10));
-    let turn = cluster.turn_of(original);
-    let report = SessionReport::new(turn.owner, turn.announcement().unwrap(), None);
-    let relayed = [QueuedTurn { report, rank: turn.rank, is_held: false, waited_us: 0 }];
-    cluster.relay(&relayed);
-
-    let held = [1, 2].map(|gateway| cluster.send(Ask { gateway, ..first(10 + gateway as u64) }));
-    let copy = cluster.send(Ask { gateway: 1, ..first(10) });
-    cluster.report(copy, None);
-    cluster.report(copy, Some(0));
-    cluster.close(copy);
-    for _ in 0..15 {
+fn a_queued_turn_keeps_its_room_when_its_copy_is_cancelled_before_or_on_a_node() {
+    for (has_reached_node, relays) in [(false, 1), (true, 15)] {
+        let mut cluster = Cluster::new();
+        for chain in 1..=9 {
+            cluster.start(first(chain));
+        }
+        let original = cluster.send(first(10));
+        let turn = cluster.turn_of(original);
+        let report = SessionReport::new(turn.owner, turn.announcement().unwrap(), None);
+        let relayed = [QueuedTurn { report, rank: turn.rank, is_held: false, waited_us: 0 }];
         cluster.relay(&relayed);
-        cluster.pass(2 * SECOND);
+
+        let held = [1, 2].map(|gateway| cluster.send(Ask { gateway, ..first(10 + gateway as u64) }));
+        let copy = cluster.send(Ask { gateway: 1, ..first(10) });
+        if has_reached_node {
+            cluster.report(copy, None);
+            cluster.report(copy, Some(0));
+        }
+        cluster.close(copy);
+        for _ in 0..relays {
+            if has_reached_node {
+                cluster.relay(&relayed);
+            }
+            cluster.pass(2 * SECOND);
+        }
+        assert_eq!(held.map(|sent| cluster.is_admitted(sent)), [false; 2]);
     }
-    assert_eq!(held.map(|sent| cluster.is_admitted(sent)), [false; 2]);
 }
 
 #[test]

@@ -583,11 +583,6 @@ fn speed_and_steps(node: &Candidate, context: &Context) -> (Speed, Steps) {
         work.times = speed.step_times(work.sequences, &context.costs);
         work.backlog_us = speed.curve_us(node.view.load.queued_tokens, node.view.load.queued_pairs);
     }
-    if node.reserved.step_blocks > 0 {
-        work.sequences = work.sequences.saturating_add(1);
-        work.context_tokens =
-            work.context_tokens.saturating_add(u64::from(node.reserved.step_blocks) * u64::from(context.ask.block_tokens));
-    }
 
     // A link that seems slow before anyone has measured it would never be tried.
     if !context.has_link_rate && node.timed().is_some() {

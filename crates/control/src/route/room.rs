@@ -32,8 +32,6 @@ pub struct Obstacle {
 pub struct Reserved {
     pub sequences: u32,
     pub blocks: u32,
-    /// The part of `blocks` whose requests wait for shorter steps.
-    pub step_blocks: u32,
     /// Another tenant's request waits for prefill time.
     pub has_prompt: bool,
 }

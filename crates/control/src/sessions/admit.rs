@@ -15,15 +15,13 @@ use super::{Sessions, Turn};
 /// The share of the room within which a history enters, and within which it stays. The difference is for growth.
 const ENTRY_PERCENT: u64 = 88;
 const STAY_PERCENT: u64 = 96;
-/// The share of storage's read rate that histories may count on, and of a turn's time that reads may take.
-const READ_SHARE: f64 = 0.5;
-/// A turn waits for so many times its price for each like history on a node, and counts at most so many of those.
-const WAIT_PRICES: f64 = 8.0;
-const LIKE_HISTORIES_MAX: f64 = 16.0;
+/// The share of storage's read rate that histories may count on. A prefill node and a decode node may both read each turn.
+const READ_SHARE: f64 = 0.25;
+/// A turn waits for so many times its price for each like turn that waits for a node, and counts at most so many of those.
+const WAIT_PRICES: f64 = 16.0;
+const LIKE_TURNS_MAX: f64 = 8.0;
 /// A turn takes a place after this share of the longest wait in any case. By default that is before clients' timeouts of 300 s.
 const PRICED_WAIT_SHARE: f64 = 0.6;
-/// Each block that waits to be read takes so many from the room that storage gives.
-const QUEUED_READ_FACTOR: f64 = 4.0;
 /// The pause between two rankings for each history, which keeps a large cluster's below a few percent of a core.
 const PAUSE_PER_HISTORY: Duration = Duration::from_micros(20);
 
@@ -38,7 +36,9 @@ pub(super) struct Ranking {
     entering: BTreeSet<HistoryId>,
     /// The first misfits with a turn that waits; at most one for each node.
     next: Vec<HistoryId>,
-    /// The blocks of every history, in ascending order, each with the sum up to it.
+    /// The length of the line.
+    histories: u32,
+    /// The blocks of every history with a turn that waits, in ascending order, each with the sum up to it.
     sizes: Vec<(u64, u64)>,
 }
 
@@ -64,8 +64,8 @@ impl Sessions {
 
     /// How long a turn without room waits before it takes a place. `recompute` is the time to compute its history again.
     ///
-    /// Each swap costs about that much, so waits in proportion to it bound the share of the nodes' time that swaps take. Only histories
-    /// of its own size or less count, or a chat would wait as long as the agents beside it.
+    /// Each swap costs about that much, so a wait in proportion to all waiting turns bounds the share of the nodes' time that swaps
+    /// take. Only turns of about its own size or less count, or a chat would wait as long as the agents beside it.
     pub(crate) fn wait_for_room(&self, turn: &Turn, recompute: Duration) -> Duration {
         let capacity = &self.capacity;
         if super::is_flex(turn.rank) {
@@ -79,24 +79,16 @@ impl Sessions {
 
         let sizes = &self.ranking.sizes;
         let like_blocks = sizes[..sizes.partition_point(|(size, _)| *size <= 2 * blocks)].last().map_or(0, |(_, sum)| *sum);
-        let like_per_node = (like_blocks.max(blocks) as f64 / blocks as f64 / nodes).min(LIKE_HISTORIES_MAX);
+        let like_per_node = (like_blocks as f64 / blocks as f64 / nodes).clamp(1.0, LIKE_TURNS_MAX);
         Duration::from_secs_f64(
             (WAIT_PRICES * like_per_node * price_s).min(PRICED_WAIT_SHARE * capacity.session_wait_max.as_secs_f64()),
         )
     }
 
-    /// A turn that has waited for its price moves its history to the front of the line. It still waits.
-    pub(crate) fn take_place(&mut self, now: Instant, turn: &mut Turn) {
+    /// A turn that has waited for its price moves its history to the front of the line.
+    pub(crate) const fn move_to_front(&mut self, turn: &mut Turn) {
         self.clock = self.clock.saturating_add(1);
         turn.rank.began = -self.clock;
-        turn.rank.is_outside = false;
-        self.hold(now, turn);
-    }
-
-    /// Whether a history fits beside those with a turn running. One that came sooner would evict others than the one it replaces.
-    pub(crate) fn fits_beside_running(&self, turn: &Turn) -> bool {
-        let fits = |room_blocks: u64| self.usage.running_blocks + turn.blocks() <= room_blocks.saturating_mul(STAY_PERCENT) / 100;
-        self.usage.running == 0 || self.room_blocks.is_none_or(fits)
     }
 
     /// The turn runs, or is queued to. Without room, its history is the first to be evicted.
@@ -119,7 +111,7 @@ impl Sessions {
 
     /// O(histories x log histories) while the caches are full, else O(1).
     pub(super) fn rank(&mut self, now: Instant) {
-        let pause_ms = (PAUSE_PER_HISTORY * self.ranking.sizes.len() as u32).as_millis() as u64;
+        let pause_ms = (PAUSE_PER_HISTORY * self.ranking.histories).as_millis() as u64;
         if self.ranking.made.is_some_and(|made| now < made + Duration::from_millis(pause_ms)) {
             return;
         }
@@ -148,7 +140,7 @@ impl Sessions {
         }
         line.sort_unstable_by_key(|(place, id, ..)| (*place, *id));
 
-        let mut ranking = Ranking { made: Some(now), ..Ranking::default() };
+        let mut ranking = Ranking { made: Some(now), histories: line.len() as u32, ..Ranking::default() };
         let mut used_blocks = 0;
         for &((_, _, is_outside, _), id, demand, is_tenants_first) in &line {
             let percent = if is_outside { ENTRY_PERCENT } else { STAY_PERCENT };
@@ -162,7 +154,8 @@ impl Sessions {
             }
         }
 
-        let mut sizes = Vec::from_iter(line.iter().map(|(_, _, demand, _)| demand.blocks));
+        let demands = line.iter().map(|(_, _, demand, _)| demand);
+        let mut sizes = Vec::from_iter(demands.filter(|demand| demand.is_held).map(|demand| demand.blocks));
         sizes.sort_unstable();
         let mut sum_blocks = 0;
         for blocks in sizes {
@@ -181,7 +174,7 @@ impl Sessions {
         self.room_blocks.map(|room_blocks| room_blocks.saturating_mul(ENTRY_PERCENT) / 100)
     }
 
-    /// The blocks for histories: the pools, and as much of storage as can be read back in time. Running one-shot requests take up to
+    /// The blocks for histories: the pools, or as much of storage as can be read back in time. Running one-shot requests take up to
     /// half of that. `None` until all nodes have reported their caches.
     pub(super) fn room_blocks(&self) -> Option<u64> {
         let capacity = &self.capacity;
@@ -193,18 +186,13 @@ impl Sessions {
         Some(blocks - capacity.one_shot_blocks.min(blocks / 2))
     }
 
-    /// The pools, and what storage reads during a mean pause, or during a part of a mean turn if that is longer. `None` until a read is
-    /// measured.
+    /// The pools, or what storage reads from one turn of a session to the next if that is more. `None` until a read is measured.
+    ///
+    /// The two do not add up: once the histories outgrow the pools, LRU evicts each before it returns, and nearly every turn is read.
     pub(super) fn readable_blocks(&self) -> Option<u64> {
         let blocks_per_s = self.capacity.read_blocks_per_s.filter(|_| !planted(Bug::DiskAddsRoom))?;
-        let mut weighted_s = 0.0;
-        for table in self.tenants.values() {
-            weighted_s += table.pause_s.value.max(READ_SHARE * table.turn_s.value) * table.usage.blocks as f64;
-        }
-        let read_blocks = READ_SHARE * blocks_per_s * weighted_s / self.usage.blocks.max(1) as f64;
-
-        // Reads that queue lengthen turns, which must not admit yet more histories.
-        let queued_blocks = QUEUED_READ_FACTOR * self.capacity.queued_read_blocks as f64;
-        Some(self.capacity.memory_blocks + (read_blocks - queued_blocks).max(0.0) as u64)
+        let weighted_s = self.tenants.values().map(|table| (table.pause_s.value + table.turn_s.value) * table.usage.blocks as f64);
+        let cycle_s = weighted_s.sum::<f64>() / self.usage.blocks.max(1) as f64;
+        Some(self.capacity.memory_blocks.max((READ_SHARE * blocks_per_s * cycle_s) as u64))
     }
 }

@@ -36,8 +36,6 @@ pub(super) struct Usage {
     /// The blocks of the working set, without and with the histories that wait.
     pub blocks: u64,
     pub wanted_blocks: u64,
-    /// The part of the working set that has a turn running.
-    pub running_blocks: u64,
 }
 
 impl Usage {
@@ -54,7 +52,6 @@ impl Usage {
             usage.local = matches!(source, Source::Local(_)).into();
             usage.running = (history.stage() == Stage::Running && !is_short).into();
             usage.blocks = usage.wanted_blocks;
-            usage.running_blocks = usage.running * usage.blocks;
         }
         usage
     }
@@ -74,7 +71,6 @@ impl Usage {
         self.local = combine(self.local, other.local);
         self.running = combine(self.running, other.running);
         self.blocks = combine(self.blocks, other.blocks);
-        self.running_blocks = combine(self.running_blocks, other.running_blocks);
         self.wanted_blocks = combine(self.wanted_blocks, other.wanted_blocks);
     }
 }

@@ -10,7 +10,7 @@ use crate::clients::Client;
 use crate::cluster::{Gpu, Shape, Slo};
 use crate::outcome::Filter;
 
-pub(super) const CASES: [(&str, Case); 11] = [
+pub(super) const CASES: [(&str, Case); 12] = [
     ("a full node beside a free one", full_beside_free),
     ("a large prompt among small ones", large_among_small),
     ("small prompts beside large ones", small_beside_large),
@@ -22,6 +22,7 @@ pub(super) const CASES: [(&str, Case); 11] = [
     ("an SLO of one tenant", own_slo),
     ("a flood with a granted priority", granted_flood),
     ("a long context under a TPOT SLO", long_context),
+    ("a light tenant's burst", light_burst),
 ];
 
 fn shape(weights: &[u64]) -> Shape {
@@ -188,14 +189,26 @@ pub fn granted_flood(seed: u64) -> String {
     format!("longest TTFT {ttft_s:.1} s")
 }
 
-/// Short sequences take all the step time that a TPOT SLO leaves, and one with a long context needs that of many.
+/// Short sequences take all the step time that a TPOT SLO leaves, and the next turn of a long history needs that of many.
 pub fn long_context(seed: u64) -> String {
     let slo = Some(Slo { ttft_ms: 0, tpot_ms: 12, serves_late: false });
-    let shape = Shape { gateways: 3, slo, ..Shape::new(Gpu::H100, 64, 450_000) };
-    let short = crowd(Client { pause_us: 0, ..chat(1500, 1000) }, 120, &shape);
-    let outcome = simulate(seed, &shape, &[short, vec![once(20, 30_000, 10)]].concat(), 100);
+    let shape = Shape { gateways: 3, slo, ..Shape::new(Gpu::H100, 64, 900_000) };
+    let short = crowd(Client { from_us: 8 * SECOND_US, pause_us: 0, ..chat(1500, 500) }, 120, &shape);
+    let agent = Client { turns: 9, added_tokens: 10, pause_us: 16 * SECOND_US, ..once(0, 70_000, 10) };
+    let outcome = simulate(seed, &shape, &[short, vec![agent]].concat(), 70);
 
-    let ttft_s = outcome.ttft_max_s(with_prompt(30_000));
-    assert!(ttft_s < 70.0, "I31: short sequences keep a long one waiting for {ttft_s:.0} s");
+    let ttft_s = outcome.ttft_max_s(|record| record.prompt_tokens > 70_000);
+    assert!(ttft_s < 25.0, "I31: short sequences keep a long one waiting for {ttft_s:.0} s");
     format!("TTFT {ttft_s:.1} s")
+}
+
+/// One tenant's long answers fill the batch. Another, which is light, then sends enough of its own to fill it again.
+pub fn light_burst(seed: u64) -> String {
+    let shape = Shape { gateways: 1, rows: 8, ..shape(&[1, 1]) };
+    let burst = Client { tenant: 1, ..once(20, 20, 4000) };
+    let outcome = simulate(seed, &shape, &[[once(0, 20, 4000); 8], [burst; 8]].concat(), 30);
+
+    let share = outcome.engine_us(1, 22) / (outcome.engine_us(0, 22) + outcome.engine_us(1, 22));
+    assert!((0.3..0.7).contains(&share), "I14: a light tenant's burst gets {share:.2} of the node");
+    format!("the burst's share {share:.2}")
 }
