@@ -58,6 +58,11 @@ fn quick_a_light_tenants_burst_takes_only_its_share_of_a_node() {
 }
 
 #[test]
+fn quick_a_light_tenant_passes_preempted_sequences() {
+    holds(mixed::outgrown_pool, 1);
+}
+
+#[test]
 fn quick_flex_work_is_free_capacity_at_every_gateway() {
     holds(mixed::flex_elsewhere, 2);
 }

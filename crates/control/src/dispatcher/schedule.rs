@@ -187,7 +187,9 @@ impl Dispatcher {
         for mut part in node.tenants.clone().into_iter().filter(|part| self.outranks(waiter, part)) {
             // A light tenant passes all prompts, but only the sequences beyond an even share. Else its burst would take the node.
             if part.owner != owner && waiter.granted_priority >= 0 {
-                let even_share = (share(&part) + own_share) * weight(part.owner) / (weight(part.owner) + weight(owner));
+                // Preempted sequences count too, so a share can exceed the node.
+                let both_shares = (share(&part) + own_share).min(1.0);
+                let even_share = both_shares * weight(part.owner) / (weight(part.owner) + weight(owner));
                 let excess = (1.0 - even_share / share(&part)).max(0.0);
                 part.sequences = (f64::from(part.sequences) * excess) as u32;
                 part.blocks = (f64::from(part.blocks) * excess) as u32;

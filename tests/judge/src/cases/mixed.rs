@@ -10,7 +10,7 @@ use crate::clients::Client;
 use crate::cluster::{Gpu, Shape, Slo};
 use crate::outcome::Filter;
 
-pub(super) const CASES: [(&str, Case); 12] = [
+pub(super) const CASES: [(&str, Case); 13] = [
     ("a full node beside a free one", full_beside_free),
     ("a large prompt among small ones", large_among_small),
     ("small prompts beside large ones", small_beside_large),
@@ -23,6 +23,7 @@ pub(super) const CASES: [(&str, Case); 12] = [
     ("a flood with a granted priority", granted_flood),
     ("a long context under a TPOT SLO", long_context),
     ("a light tenant's burst", light_burst),
+    ("chats beside an outgrown pool", outgrown_pool),
 ];
 
 fn shape(weights: &[u64]) -> Shape {
@@ -211,4 +212,15 @@ pub fn light_burst(seed: u64) -> String {
     let share = outcome.engine_us(1, 22) / (outcome.engine_us(0, 22) + outcome.engine_us(1, 22));
     assert!((0.3..0.7).contains(&share), "I14: a light tenant's burst gets {share:.2} of the node");
     format!("the burst's share {share:.2}")
+}
+
+/// One tenant's answers grow to several times the pool, so most wait on their node. Another tenant sends one chat after the other.
+pub fn outgrown_pool(seed: u64) -> String {
+    let shape = Shape { blocks: 240, ..shape(&[1, 1]) };
+    let chats = Client { tenant: 1, from_us: 10 * SECOND_US, ..chat(1000, 20) };
+    let outcome = simulate(seed, &shape, &[vec![once(0, 100, 2500); 40], vec![chats]].concat(), 30);
+
+    let ttft_s = outcome.ttft_max_s(|record| record.tenant == 1);
+    assert!(ttft_s < 1.0, "I14: a light tenant waits for {ttft_s:.1} s behind preempted sequences");
+    format!("longest TTFT {ttft_s:.2} s")
 }
