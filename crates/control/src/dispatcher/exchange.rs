@@ -93,14 +93,22 @@ impl Dispatcher {
         self.report(cx, &usable);
     }
 
-    /// Repeats the reservations, and names the sessions that nodes must keep. One node passes on what the other gateways need.
+    /// Repeats the reservations, and names the sessions that nodes must keep or release. One node passes on what the other gateways need.
     fn report(&mut self, cx: Context, usable: &[&Node]) {
         let turns = self.take_queued_turns(cx.now);
-        let admitted = turns.iter().filter(|turn| !turn.is_held && !turn.rank.is_outside && turn.report.idle_us.is_none());
-        let waiting_sessions = Vec::from_iter(admitted.map(|turn| (turn.report.owner, turn.report.turn.session)));
+        let mut sessions = QueueReport::default();
+        for turn in turns.iter().filter(|turn| turn.report.idle_us.is_none()) {
+            let session = (turn.report.owner, turn.report.turn.session);
+            if turn.is_held {
+                sessions.held_sessions.push(session);
+            } else if !turn.rank.is_outside {
+                sessions.waiting_sessions.push(session);
+            }
+        }
+        let has_sessions = sessions != QueueReport::default();
         let reserved = self.reservations.nodes_to_tell(true);
-        for node in usable.iter().filter(|node| !waiting_sessions.is_empty() || reserved.contains(&node.node)) {
-            self.send(cx, node, QueueReport { waiting_sessions: waiting_sessions.clone(), ..QueueReport::default() });
+        for node in usable.iter().filter(|node| has_sessions || reserved.contains(&node.node)) {
+            self.send(cx, node, sessions.clone());
         }
 
         let charges = self.accounts.take_charges();

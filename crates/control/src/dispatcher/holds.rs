@@ -11,11 +11,14 @@ use super::{Context, Dispatcher, Request, UPDATE_INTERVAL, Verdict};
 use crate::place::Applicant;
 use crate::sessions::{Prompt, Turn, session_priority};
 
+/// A turn takes its place after this share of its wait. In the rest, the history that it pushes out leaves its node.
+const TAKING_SHARE: f64 = 0.85;
+
 /// What becomes of a turn now.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Admission {
     Waits,
-    /// It has waited for its price, and pushes out the last history in line.
+    /// It has nearly waited for its price, and pushes out the last history in line.
     TakesPlace,
     Fits,
     /// It runs without room.
@@ -67,7 +70,7 @@ impl Dispatcher {
         self.sessions.rank_unless_it_fits(cx.now, turn);
 
         let admission = self.admission(cx, id);
-        if admission == Admission::Waits {
+        if matches!(admission, Admission::Waits | Admission::TakesPlace) {
             let turn = self.requests.get_mut(&id).and_then(|request| request.turn.as_mut()).expect("it has a turn");
             turn.rank.is_outside = true;
             self.sessions.hold(cx.now, turn);
@@ -88,7 +91,9 @@ impl Dispatcher {
     fn admission(&self, cx: Context, id: RequestId) -> Admission {
         let (request, waiter) = (&self.requests[&id], &self.waiting[&id]);
         let turn = request.turn.as_ref().expect("only turns are held");
-        if self.sessions.has_room(turn) {
+        let has_place = waiter.is_held && !turn.rank.is_outside;
+        let has_room = if has_place { self.sessions.fits_working_set(turn) } else { self.sessions.has_room(turn) };
+        if has_room {
             return Admission::Fits;
         }
 
@@ -102,16 +107,19 @@ impl Dispatcher {
         let is_exempt =
             waiter.granted_priority < 0 || !waiter.applicant.is_new || waiter.applicant.spec.is_admitted() || fits_nowhere;
         if is_exempt || must_meet_slo {
-            return Admission::Outside;
+            return if has_place { Admission::Fits } else { Admission::Outside };
         }
 
         // A wait that is shorter than the time between two looks at it is not begun.
         let shared_tokens = tokens.saturating_sub(turn.blocks() as u32 * self.capacity.block_tokens);
         let recompute = Duration::from_micros(Prices::of(&self.capacity).prompt_us(shared_tokens, tokens));
         let wait = self.sessions.wait_for_room(turn, recompute);
-        if wait <= UPDATE_INTERVAL {
+        let waited = request.waited(cx.now) + UPDATE_INTERVAL;
+        if has_place {
+            if waited >= wait { Admission::Fits } else { Admission::Waits }
+        } else if wait <= UPDATE_INTERVAL {
             Admission::Outside
-        } else if request.waited(cx.now) + UPDATE_INTERVAL >= wait && !planted(Bug::HeldForGood) {
+        } else if waited >= wait.mul_f64(TAKING_SHARE) && !planted(Bug::HeldForGood) {
             Admission::TakesPlace
         } else if self.sessions.has_spare_node(turn) {
             Admission::Outside
@@ -132,9 +140,12 @@ impl Dispatcher {
 
         let turn = self.requests.get_mut(&id).and_then(|request| request.turn.as_mut()).expect("only turns are admitted");
         if admission == Admission::TakesPlace {
-            self.sessions.move_to_front(turn);
+            self.sessions.take_place(now, turn);
+            self.set_held(now, id, true);
+            return self.follow(cx, id, self.admission(cx, id));
         }
-        self.sessions.admit(now, turn, admission != Admission::Outside);
+
+        self.sessions.admit(now, turn, admission == Admission::Fits);
         if waiter.is_held {
             self.totals.sessions.delayed_us += waiter.waited(now).as_micros() as u64;
             self.set_held(now, id, false);

@@ -17,13 +17,14 @@ use crate::types::RequestSpec;
 const SECOND: Duration = Duration::from_secs(1);
 const TICK: Duration = Duration::from_millis(250);
 const WAIT_MAX: Duration = Duration::from_secs(80);
-/// The wait after which a whole history takes a place.
+/// The wait after which a whole history takes a place, and that after which its turn runs in any case.
+const TAKING_WAIT: Duration = Duration::from_secs(41);
 const PRICED_WAIT: Duration = Duration::from_secs(48);
 const SLO: Option<Duration> = Some(Duration::from_secs(10));
 const BLOCK_TOKENS: u32 = 1000;
 /// Ten histories fill the caches to their limit. Each takes 10 s to compute.
 const HISTORY_BLOCKS: u32 = 100;
-const CACHE_BLOCKS: u64 = 1137;
+const CACHE_BLOCKS: u64 = 1191;
 
 fn key(tenant: &str) -> TenantKey {
     TenantKey([tenant.as_bytes()[0]; 32])
@@ -379,9 +380,12 @@ fn the_wait_is_bounded_over_all_tries_and_ends_in_no_refusal() {
     assert_eq!(cluster.stats(0).abandoned, 1);
     cluster.pass(TICK);
     let retry = cluster.send(Ask { gateway: 1, ..first(20) });
-    cluster.pass_with(PRICED_WAIT / 2 - SECOND, 2..=10);
+    cluster.pass_with(TAKING_WAIT - PRICED_WAIT / 2 - SECOND, 2..=10);
     assert!(!cluster.is_refused(retry) && !cluster.is_admitted(retry));
-    cluster.pass_with(SECOND, 2..=10);
+
+    // The session that it pushes out runs for too long.
+    cluster.start(later(10));
+    cluster.pass_with(PRICED_WAIT - TAKING_WAIT + SECOND, 2..=9);
     assert!(cluster.is_admitted(retry));
 }
 
@@ -401,7 +405,7 @@ fn a_wait_for_room_follows_the_price_of_the_history() {
     let mut cluster = Cluster::full();
     let [small, large] = [Ask { own: 4, ..first(20) }, first(21)].map(|ask| cluster.send(ask));
     assert!(!cluster.is_admitted(small));
-    cluster.pass_with(7 * SECOND, 2..=10);
+    cluster.pass_with(8 * SECOND, 2..=10);
     assert_eq!([small, large].map(|sent| cluster.is_admitted(sent)), [true, false]);
 }
 
@@ -409,10 +413,14 @@ fn a_wait_for_room_follows_the_price_of_the_history() {
 fn a_history_that_has_waited_takes_the_place_of_the_last() {
     let mut cluster = Cluster::full();
     let sent = cluster.send(first(20));
-    cluster.pass_with(PRICED_WAIT - SECOND, 2..=10);
+    cluster.pass_with(TAKING_WAIT - SECOND, 2..=10);
     cluster.pass(2 * SECOND);
-    assert!(cluster.is_admitted(sent));
-    assert_eq!([10, 9].map(|chain| cluster.admits(later(chain))), [false, true]);
+    assert!(!cluster.is_admitted(sent), "the last history is still in its cache");
+
+    let last = cluster.send(later(10));
+    cluster.pass(2 * TICK);
+    assert_eq!([sent, last].map(|sent| cluster.is_admitted(sent)), [true, false]);
+    assert!(cluster.admits(later(9)));
 }
 
 #[test]
@@ -434,7 +442,7 @@ fn turning_admission_off_ends_every_wait() {
 
 #[test]
 fn storage_counts_by_what_it_reads_during_a_pause() {
-    for (blocks_per_s, is_admitted) in [(500.0, false), (5000.0, true)] {
+    for (blocks_per_s, is_admitted) in [(500.0, false), (20_000.0, true)] {
         let mut cluster = Cluster::full();
         cluster.capacity.cache_blocks = Some(100 * CACHE_BLOCKS);
         cluster.capacity.read_blocks_per_s = Some(blocks_per_s);
@@ -453,7 +461,7 @@ fn without_pauses_storage_counts_by_what_it_reads_during_a_turn() {
     cluster.pass(10 * SECOND);
     cluster.finish();
     cluster.pass(TICK);
-    assert_eq!([0, 1].map(|gateway| cluster.stats(gateway).blocks_max), [Some(2500 * 88 / 100); 2]);
+    assert_eq!([0, 1].map(|gateway| cluster.stats(gateway).blocks_max), [Some(2500 * 84 / 100); 2]);
 }
 
 #[test]

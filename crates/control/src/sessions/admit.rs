@@ -12,15 +12,16 @@ use millrace_types::planted::{Bug, planted};
 use super::history::Stage;
 use super::{Sessions, Turn};
 
-/// The share of the room within which a history enters, and within which it stays. The difference is for growth.
-const ENTRY_PERCENT: u64 = 88;
-const STAY_PERCENT: u64 = 96;
+/// The share of the room within which a history enters, and within which it stays. The difference is for growth, and the rest
+/// for answers and for nodes that fill unevenly.
+const ENTRY_PERCENT: u64 = 84;
+const STAY_PERCENT: u64 = 92;
 /// The share of storage's read rate that histories may count on. A prefill node and a decode node may both read each turn.
 const READ_SHARE: f64 = 0.25;
 /// A turn waits for so many times its price for each like turn that waits for a node, and counts at most so many of those.
-const WAIT_PRICES: f64 = 16.0;
-const LIKE_TURNS_MAX: f64 = 8.0;
-/// A turn takes a place after this share of the longest wait in any case. By default that is before clients' timeouts of 300 s.
+const WAIT_PRICES: f64 = 20.0;
+const LIKE_TURNS_MAX: f64 = 12.0;
+/// A turn runs after this share of the longest wait in any case. By default that is before clients' timeouts of 300 s.
 const PRICED_WAIT_SHARE: f64 = 0.6;
 /// The pause between two rankings for each history, which keeps a large cluster's below a few percent of a core.
 const PAUSE_PER_HISTORY: Duration = Duration::from_micros(20);
@@ -62,7 +63,7 @@ impl Sessions {
         self.ranking.next.iter().filter(waits).take_while(|id| **id != turn.id()).count() < spare_turns
     }
 
-    /// How long a turn without room waits before it takes a place. `recompute` is the time to compute its history again.
+    /// How long a turn without room waits at most. `recompute` is the time to compute its history again.
     ///
     /// Each swap costs about that much, so a wait in proportion to all waiting turns bounds the share of the nodes' time that swaps
     /// take. Only turns of about its own size or less count, or a chat would wait as long as the agents beside it.
@@ -85,10 +86,19 @@ impl Sessions {
         )
     }
 
-    /// A turn that has waited for its price moves its history to the front of the line.
-    pub(crate) const fn move_to_front(&mut self, turn: &mut Turn) {
+    /// Moves a turn's history to the front of the line. The turn still waits.
+    pub(crate) fn take_place(&mut self, now: Instant, turn: &mut Turn) {
         self.clock = self.clock.saturating_add(1);
         turn.rank.began = -self.clock;
+        turn.rank.is_outside = false;
+        self.hold(now, turn);
+    }
+
+    /// Whether the histories that a turn pushes out have left. Before that, the router cannot see on which node its room is, and it
+    /// would evict admitted histories, each of which would then evict the next.
+    pub(crate) fn fits_working_set(&self, turn: &Turn) -> bool {
+        let fits = |room_blocks: u64| self.usage.blocks + turn.blocks() <= room_blocks.saturating_mul(STAY_PERCENT) / 100;
+        self.usage.active == 0 || self.room_blocks.is_none_or(fits) || !self.is_admission_on()
     }
 
     /// The turn runs, or is queued to. Without room, its history is the first to be evicted.

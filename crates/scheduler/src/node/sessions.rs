@@ -235,6 +235,14 @@ impl Node {
         }
     }
 
+    /// A turn waits for room. Its history leaves the working set, so that the one which takes its place evicts no other.
+    pub(super) fn release_session(&mut self, key: SessionKey) {
+        if self.sessions.all.get(&key).is_some_and(|session| matches!(session.stage, Stage::Idle(_))) {
+            self.sessions.active.remove(&key);
+            self.unprotect(key);
+        }
+    }
+
     /// A draining node has passed an idle session's history on to this one.
     pub(super) fn inherit_session(&mut self, report: SessionReport, rank: SessionRank) {
         let SessionReport { owner, mut turn, idle_us, .. } = report;

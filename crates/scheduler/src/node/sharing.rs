@@ -118,6 +118,9 @@ impl Node {
         for session in report.waiting_sessions {
             self.expect_turn(session);
         }
+        for session in report.held_sessions {
+            self.release_session(session);
+        }
         self.relay_turns(report.turns);
     }
 

@@ -65,6 +65,8 @@ pub struct QueueReport {
     pub turns: Vec<QueuedTurn>,
     /// The admitted sessions whose next turn waits at the gateway. The node keeps their histories.
     pub waiting_sessions: Vec<(Owner, u64)>,
+    /// The sessions whose next turn waits for room. The node no longer keeps their histories.
+    pub held_sessions: Vec<(Owner, u64)>,
 }
 
 impl QueueReport {
