@@ -277,8 +277,8 @@ bugs! {
         FirstHistoryAlwaysFits,
         /// Sessions may fill a disk, however slow it is.
         DiskAddsRoom,
-        /// Each node counts as having the caches of all.
-        CachesCountedTwice,
+        /// The room for sessions is one node's cache, divided by the number of nodes.
+        CachesDividedTwice,
         /// A request is prefilled again and again while the decode pool is full.
         FullPoolRetried,
         /// A request waits for its best node, however long another one is free.

@@ -299,6 +299,7 @@ fn sharing_frames(ticket: &Ticket) -> [Frame; 4] {
         charges: vec![charge],
         turns: Vec::new(),
         waiting_sessions: vec![(owner, 6)],
+        held_sessions: vec![(owner, 7)],
     };
     let from_node = node_report(|report| {
         report.tenants.push(TenantWork { owner, sequences: 4, blocks: 9, prompts: 1, backlog_us: 10, ..Default::default() });

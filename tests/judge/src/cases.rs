@@ -19,12 +19,13 @@ const BLOCK_TOKENS: u16 = 32;
 /// Takes a seed, asserts its invariant, and says what it measured.
 pub type Case = fn(u64) -> String;
 
-const CASES: [(&str, Case); 8] = [
+const CASES: [(&str, Case); 9] = [
     ("weights", weights),
     ("light tenant", light_tenant),
     ("starvation", starvation),
     ("impatience", impatience),
     ("sessions", sessions),
+    ("rollouts", rollouts),
     ("sessions of two tenants", sessions_of_two_tenants),
     ("idle nodes", idle_nodes),
     ("large tool results", large_tool_results),
@@ -147,6 +148,17 @@ pub fn sessions(seed: u64) -> String {
     let report = format!("turns a minute, recomputed share and longest TTFT: {with:.2?} with sessions, {without:.2?} without");
     assert!(with.0 >= 1.1 * without.0, "I15: {report}");
     report
+}
+
+/// Three times the sessions that fit three nodes, without pauses. A history that is evicted by mistake evicts the next one.
+pub fn rollouts(seed: u64) -> String {
+    let shape = Shape { gateways: 3, nodes: 3, rows: 64, block_tokens: 256, blocks: 160, has_host_tier: true, ..shape(&[1]) };
+    let client = Client { pause_us: 0, answer_tokens: 32, added_tokens: 300, has_id: true, ..agent(seed, 30) };
+    let outcome = simulate(seed, &shape, &[client; 84], 200);
+
+    let (turns, recomputed) = (outcome.per_minute(|_| true), outcome.recomputed(|_| true));
+    assert!(recomputed < 0.08, "I15: rollouts compute {recomputed:.2} of their histories again");
+    format!("{turns:.0} turns a minute, which compute {recomputed:.2} of their histories again")
 }
 
 /// One tenant's sessions fill the pool and never end; then another tenant begins a few.

@@ -129,6 +129,11 @@ mod slow {
     }
 
     #[test]
+    fn a_session_that_takes_its_turn_evicts_no_admitted_history() {
+        holds(cases::rollouts, 1);
+    }
+
+    #[test]
     fn one_tenants_sessions_do_not_keep_anothers_out() {
         holds(cases::sessions_of_two_tenants, 2);
     }

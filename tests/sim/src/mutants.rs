@@ -91,7 +91,7 @@ fn breaks_property(bug: Bug) -> Option<cases::Case> {
         Bug::WeightInverted => |seed| assert_holds(seed, "more weight"),
         Bug::FirstHistoryAlwaysFits => |seed| assert_holds(seed, "splitting a tenant"),
         Bug::DiskAddsRoom => |seed| assert_holds(seed, "a disk"),
-        Bug::CachesCountedTwice => |seed| assert_holds(seed, "another node"),
+        Bug::CachesDividedTwice => |seed| assert_holds(seed, "another node"),
         Bug::MaxTokensFilters => |seed| assert_holds(seed, "max_tokens"),
         Bug::SmallRequestsQueue => |seed| assert_holds(seed, "a small request"),
         Bug::RefusedWithoutWait => |seed| assert_holds(seed, "is not refused"),

@@ -190,8 +190,8 @@ impl Sessions {
         let capacity = &self.capacity;
         let cache_blocks = capacity.cache_blocks?;
         let mut blocks = self.readable_blocks().map_or(cache_blocks, |readable_blocks| readable_blocks.min(cache_blocks));
-        if planted(Bug::CachesCountedTwice) {
-            blocks *= capacity.nodes as u64;
+        if planted(Bug::CachesDividedTwice) {
+            blocks /= capacity.nodes.max(1).pow(2) as u64;
         }
         Some(blocks - capacity.one_shot_blocks.min(blocks / 2))
     }
