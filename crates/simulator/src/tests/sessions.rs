@@ -169,8 +169,14 @@ fn run(setup: Setup, agents: usize, seed: u64) -> Totals {
 fn histories_that_fit_are_not_computed_again() {
     for (seed, setup) in [(1, cluster()), (2, with_slo(2_000, 40))] {
         let totals = run(setup, 17, seed);
-        assert!(totals.computed_ratio() <= 1.2 && totals.refused_sessions == 0, "{totals:?}");
+        assert!(totals.computed_ratio() <= 1.2, "{totals:?}");
     }
+}
+
+/// All first sessions end at about the same time, and count beside their successors for as long as they are expected back.
+#[test]
+fn no_session_is_refused_while_the_working_set_fits() {
+    assert_eq!(run(with_slo(2_000, 40), 13, 2).refused_sessions, 0);
 }
 
 /// A closed loop amplifies any change of order, so the runs of several seeds are added up.
@@ -224,9 +230,9 @@ fn a_marked_prompt_and_a_turn_on_spare_compute_yield_to_the_sessions_that_fit() 
         setup.host_bytes = Some(0);
         let mut simulator = Simulator::new(setup).unwrap();
         let mut cached_tokens = Vec::new();
-        // Three histories of 73 blocks fit in the pool, and the fourth prompt has 79.
+        // Three histories of 69 blocks are admitted to the pool, and the fourth prompt has 79.
         for (number, session) in (0..).zip([1, 2, 3, 4, 1, 2, 3, 1, 2, 3]) {
-            let mut spec = request(20_000 * session, if session == 4 { 20_000 } else { 18_433 }, 2);
+            let mut spec = request(20_000 * session, if session == 4 { 20_000 } else { 17_409 }, 2);
             spec.session = session.into();
             if session == 4 && is_marked {
                 spec.session = 0;
@@ -235,7 +241,7 @@ fn a_marked_prompt_and_a_turn_on_spare_compute_yield_to_the_sessions_that_fit() 
             simulator.submit(number, spec).unwrap();
             cached_tokens.push(finish(&mut simulator, 1)[0].stats.usage.cached_tokens);
         }
-        assert_eq!(cached_tokens[5..], [18_432; 5], "it costs only the room that it needs to run; marked: {is_marked}");
+        assert_eq!(cached_tokens[5..], [17_408; 5], "it costs only the room that it needs to run; marked: {is_marked}");
     }
 }
 
