@@ -2,14 +2,16 @@
 //!
 //! Online softmax (Milakov, Gimelshein 2018) over spans of a few tiles of 16 tokens, block by block, the way of FlashAttention (Dao et
 //! al. 2022): each byte of K and V is read from memory once for all query heads that share it (`row`). What stands in cells is widened to
-//! f32, or taken in pairs where the processor has products of such (`numbers`). A row is computed by itself and in a fixed order, so its bits
+//! f32 (`numbers`), unless the processor has dot products of bfloat16 (`paired`). A row is computed by itself and in a fixed order, so its bits
 //! do not depend on what else is in the batch. A long context is cut into parts at fixed positions, whoever computes them, and the
-//! parts are merged in order. Rows that share a part read it once, and keep their bits (`cascade`).
+//! parts are merged in order. Rows that share a part read it once, and keep their bits (`cascade`, `paired`).
 
 #[cfg(target_arch = "x86_64")]
 mod avx2;
 mod cascade;
 mod numbers;
+mod paired;
+mod prefetch;
 mod registers;
 mod row;
 
@@ -17,7 +19,6 @@ use std::cell::RefCell;
 use std::ops::Range;
 
 pub use self::cascade::{RowSums, SharedPart, shared_part};
-use self::numbers::{Pairs, Round};
 use self::row::Row;
 use crate::buffer::Line;
 use crate::element::Element;
@@ -253,12 +254,8 @@ pub fn paged_part(isa: Isa, shape: &DecodeShape, part: &RowPart<'_>, sums: &mut 
 pub fn paged_part_of_heads(isa: Isa, heads: Heads<'_>, part: &RowPart<'_>, sums: &mut [f32]) -> Result<(), AttentionError> {
     let (Heads { shape, range, .. }, query) = (heads, part.query);
     check(shape, range, part, sums)?;
-    if shape.element == Element::Bf16 && isa.has_bf16() && Pairs::fit(shape) {
-        ROUNDED.with_borrow_mut(|rounded| {
-            rounded.resize(query.len() / 2, 0);
-            run(isa, Round { query, rounded });
-            run(isa, Row::<Pairs>::new(heads, part, rounded, sums));
-        });
+    if paired::takes(isa, shape) {
+        paired::attend(isa, heads, &SharedPart::new(part.cells, part.context.clone(), part.ahead), &mut [(query, sums)]);
         return Ok(());
     }
 
@@ -276,8 +273,6 @@ pub fn paged_part_of_heads(isa: Isa, heads: Heads<'_>, part: &RowPart<'_>, sums:
 }
 
 thread_local! {
-    /// A query in pairs of bfloat16.
-    static ROUNDED: RefCell<Vec<u32>> = const { RefCell::new(Vec::new()) };
     /// A query whose registers do not cross cache lines. Each is loaded once for every few keys.
     static ALIGNED: RefCell<Vec<Line>> = const { RefCell::new(Vec::new()) };
 }

@@ -56,15 +56,20 @@ impl Case {
     /// Whether `isa` multiplies pairs of bfloat16.
     fn in_pairs(&self, isa: Isa) -> bool {
         let whole = |dim: usize| dim.is_multiple_of(32);
-        isa.has_bf16() && self.shape.element == Element::Bf16 && whole(self.shape.head_dim) && whole(self.shape.value_dim())
+        isa.has_bf16() && self.shape.element != Element::F32 && whole(self.shape.head_dim) && whole(self.shape.value_dim())
     }
 
-    /// What `isa` comes to is as good as what stands in the cells and how it multiplies allow. Queries and weights that are rounded to
-    /// bfloat16 are off by a part in 512 at most, and values are below 2; the query's part is in what is expected.
+    /// What `isa` comes to is as good as what stands in the cells and how it multiplies allow. Weights that are rounded to bfloat16 are
+    /// off by a part in 512 at most, and values are below 2; the query's part is in what is expected. With 8-bit KV the values
+    /// are rounded as the weights are, and the query keeps 15 bits.
     fn holds(&self, isa: Isa, first: usize, got: &[f32]) {
-        let off = if self.in_pairs(isa) { 2.0 / 512.0 + 1e-3 } else { 2e-5 };
+        let (off, rounds_query) = match (self.in_pairs(isa), self.shape.element) {
+            (false, _) => (2e-5, false),
+            (true, Element::Int8) => (4.0 / 512.0 + 1e-3, false),
+            (true, _) => (2.0 / 512.0 + 1e-3, true),
+        };
         let rounded = |x: &f32| f32::from_bits((x.to_bits() + 0x7fff + (x.to_bits() >> 16 & 1)) & 0xffff_0000);
-        let query: Vec<f32> = if self.in_pairs(isa) { self.query.iter().map(rounded).collect() } else { self.query.clone() };
+        let query: Vec<f32> = if rounds_query { self.query.iter().map(rounded).collect() } else { self.query.clone() };
         let want = self.naive_from(&query, first);
         assert_eq!(got.len(), want.len());
         for (i, (got, want)) in got.iter().zip(&want).enumerate() {
@@ -98,7 +103,7 @@ impl Case {
 #[test]
 fn every_instruction_set_agrees_with_the_naive_one() {
     let mut noise = Noise(1);
-    let shapes = [(4, 4, 16, 16), (9, 3, 64, 16), (4, 1, 16, 4), (14, 2, 24, 32), (6, 2, 10, 8), (8, 1, 128, 128)];
+    let shapes = [(4, 4, 16, 16), (9, 3, 64, 16), (4, 1, 16, 4), (14, 2, 24, 32), (6, 2, 10, 8), (8, 1, 128, 128), (10, 2, 96, 8)];
     for (heads, kv_heads, head_dim, block) in shapes {
         for element in ELEMENTS {
             for context in [1, 2, 15, 16, 17, 63, 300] {
@@ -107,6 +112,20 @@ fn every_instruction_set_agrees_with_the_naive_one() {
                 Isa::available().into_iter().chain([Isa::Amx]).for_each(|isa| case.holds(isa, 0, &case.run(isa)));
             }
         }
+    }
+}
+
+#[test]
+fn a_late_token_may_outweigh_all_before_it() {
+    for element in ELEMENTS {
+        let mut case = case(shape(2, 1, 64, 16, element), 300, &mut Noise(5));
+        // Each head's query is a multiple of one key, which then has by far the highest score.
+        for (head, token) in [(0, 70), (1, 290)] {
+            for i in 0..64 {
+                case.query[head * 64 + i] = 2.0 * case.element(0, 0, token, i) as f32;
+            }
+        }
+        Isa::available().into_iter().chain([Isa::Amx]).for_each(|isa| case.holds(isa, 0, &case.run(isa)));
     }
 }
 

@@ -19,7 +19,7 @@ use crate::slab::Place;
 /// The lanes of one register.
 const HALF: usize = LANES / 2;
 
-/// As `Numbers::scores`, for keys of 64 or 128 numbers.
+/// As `numbers::scores`, for keys of 64 or 128 numbers.
 #[inline(always)]
 pub(super) fn scores<T: Widened, S: Simd, const G: usize>(s: S, dim: usize, query: &[f32], keys: &[T], ahead: Place) -> [S::V; G] {
     assert!(S::IS_AVX2);

@@ -11,11 +11,12 @@ use std::cell::RefCell;
 use std::marker::PhantomData;
 use std::ops::Range;
 
-use self::pack::{Pack, Packed, Packs};
-use super::numbers::Pairs;
+use self::pack::{Pack, Packed};
+use super::numbers::Widened;
+use super::prefetch::Prefetch;
 use super::registers::vectors_at_once;
-use super::row::{Ahead, LINE_BYTES, NO_SCORES, SPAN_TILES, scaled, softmax_step, stretch};
-use super::{AttentionError, DecodeShape, Heads, PART_TOKENS, RowPart, check, paged_part_of_heads};
+use super::row::{NO_SCORES, SPAN_TILES, scaled, softmax_step, stretch};
+use super::{AttentionError, DecodeShape, Heads, PART_TOKENS, RowPart, check, paged_part_of_heads, paired};
 use crate::buffer::Line;
 use crate::element::Element;
 use crate::isa::Isa;
@@ -46,7 +47,7 @@ impl<'a> SharedPart<'a> {
         Self { cells, context, ahead }
     }
 
-    fn for_row(&self, query: &'a [f32]) -> RowPart<'a> {
+    pub(super) fn for_row(&self, query: &'a [f32]) -> RowPart<'a> {
         RowPart { query, cells: self.cells, context: self.context.clone(), ahead: self.ahead }
     }
 
@@ -64,18 +65,22 @@ impl<'a> SharedPart<'a> {
 pub fn shared_part(isa: Isa, heads: Heads<'_>, part: &SharedPart<'_>, rows: &mut [RowSums<'_>]) -> Result<(), AttentionError> {
     let shape = heads.shape;
     shape.check()?;
+    for (query, sums) in rows.iter() {
+        check(shape, heads.range, &part.for_row(query), sums)?;
+    }
+    if paired::takes(isa, shape) && !rows.is_empty() {
+        paired::attend(isa, heads, part, rows);
+        return Ok(());
+    }
+
     if rows.len() < 2 || rows.len() * (shape.heads / shape.kv_heads) < QUERIES_MIN || !part.is_whole(shape) {
         let mut ahead = part.ahead;
         return rows.iter_mut().try_for_each(|(query, sums)| {
             paged_part_of_heads(isa, heads, &RowPart { ahead: std::mem::take(&mut ahead), ..part.for_row(query) }, sums)
         });
     }
-    for (query, sums) in rows.iter() {
-        check(shape, heads.range, &part.for_row(query), sums)?;
-    }
     match shape.element {
         Element::F32 => attend::<f32>(isa, heads, part, rows),
-        Element::Bf16 if isa.has_bf16() && Pairs::fit(shape) => attend::<Pairs>(isa, heads, part, rows),
         Element::Bf16 => attend::<u16>(isa, heads, part, rows),
         Element::Int8 => attend::<u8>(isa, heads, part, rows),
     }
@@ -86,7 +91,7 @@ thread_local! {
     static PACKED: RefCell<Packed> = RefCell::default();
 }
 
-fn attend<T: Packs>(isa: Isa, heads: Heads<'_>, part: &SharedPart<'_>, rows: &mut [RowSums<'_>]) {
+fn attend<T: Widened>(isa: Isa, heads: Heads<'_>, part: &SharedPart<'_>, rows: &mut [RowSums<'_>]) {
     let shape = heads.shape;
     let whole = part.for_row(&[]);
     let mut places = [Place::of(part.cells); PART_TOKENS];
@@ -96,13 +101,13 @@ fn attend<T: Packs>(isa: Isa, heads: Heads<'_>, part: &SharedPart<'_>, rows: &mu
             let (end, next) = stretch(shape, &whole, start, &mut places);
             let spans = (end - start).div_ceil(SPAN);
             let blocks = (rows.len() * shape.heads).div_ceil(4) * spans;
-            let ahead = &mut Prefetch::new(heads, next, blocks * (SPAN_TILES + shape.value_dim() / T::ELEMENTS));
+            let ahead = &mut Prefetch::new(heads, next, blocks * (SPAN_TILES + shape.value_dim() / LANES));
             for kv_head in 0..shape.kv_heads {
                 for from in (start..end).step_by(SPAN) {
                     let has_queries = from > start;
                     run(isa, Pack::<T> { heads, part, rows, kv_head, from, has_queries, packed, numbers: PhantomData });
                     let is_first = from == part.context.start;
-                    run(isa, Span::<T::Product> { heads, packed, kv_head, is_first, rows, ahead, numbers: PhantomData });
+                    run(isa, Span { heads, packed, kv_head, is_first, rows, ahead });
                 }
             }
             start += spans * SPAN;
@@ -110,36 +115,8 @@ fn attend<T: Packs>(isa: Isa, heads: Heads<'_>, part: &SharedPart<'_>, rows: &mu
     });
 }
 
-/// Prefetches the next stretch evenly over the time of this one.
-struct Prefetch<'a> {
-    pieces: Ahead<'a>,
-    /// The next line of the current piece, and how many are left of that.
-    current: (Place, usize),
-    lines_per_call: usize,
-}
-
-impl<'a> Prefetch<'a> {
-    fn new(Heads { shape, range, .. }: Heads<'_>, cells: &'a [Place], calls: usize) -> Self {
-        let lines_per_call = (cells.len() * shape.cell_bytes()).div_ceil(calls * LINE_BYTES);
-        Self { pieces: Ahead::new(cells, (shape, range), usize::MAX), current: (Place::of(cells), 0), lines_per_call }
-    }
-
-    #[inline(always)]
-    fn advance(&mut self) {
-        let (mut place, mut left) = self.current;
-        for _ in 0..self.lines_per_call {
-            if left == 0 {
-                let Some(next) = self.pieces.next() else { break };
-                (place, left) = (next, self.pieces.piece.div_ceil(LINE_BYTES));
-            }
-            (place, left) = (place.prefetch().behind(LINE_BYTES), left - 1);
-        }
-        self.current = (place, left);
-    }
-}
-
-/// One packed span of one KV head, for its query heads in all rows. `T` is [`Pairs`] or `f32`.
-struct Span<'a, 'rows, 'cells, T> {
+/// One packed span of one KV head, for its query heads in all rows.
+struct Span<'a, 'rows, 'cells> {
     heads: Heads<'a>,
     packed: &'a Packed,
     kv_head: usize,
@@ -147,7 +124,6 @@ struct Span<'a, 'rows, 'cells, T> {
     is_first: bool,
     rows: &'a mut [RowSums<'rows>],
     ahead: &'a mut Prefetch<'cells>,
-    numbers: PhantomData<T>,
 }
 
 /// A query head of a row.
@@ -157,9 +133,7 @@ struct Query {
     head: usize,
 }
 
-impl<T: Packs> Kernel for Span<'_, '_, '_, T> {
-    const BF16: bool = T::PAIRED;
-
+impl Kernel for Span<'_, '_, '_> {
     #[inline(always)]
     fn run<S: Simd>(mut self, s: S) {
         let count = self.rows.len() * (self.heads.shape.heads / self.heads.shape.kv_heads);
@@ -173,12 +147,12 @@ impl<T: Packs> Kernel for Span<'_, '_, '_, T> {
     }
 }
 
-impl<T: Packs> Span<'_, '_, '_, T> {
+impl Span<'_, '_, '_> {
     /// For `G` of the packed queries: scores, softmax step, weighted sum.
     #[inline(always)]
     fn block<S: Simd, const G: usize>(&mut self, s: S, first: usize) {
         let Heads { shape, softcap, .. } = self.heads;
-        let (group, steps) = (shape.heads / shape.kv_heads, shape.head_dim / T::ELEMENTS);
+        let (group, steps) = (shape.heads / shape.kv_heads, shape.head_dim / LANES);
         let (mut queries, mut lines) = ([Query { row: 0, head: 0 }; G], [&self.packed.queries[..0]; G]);
         let mut running = [NO_SCORES; G];
         let running_at = |query: Query| shape.heads * shape.value_dim() + 2 * query.head;
@@ -191,21 +165,21 @@ impl<T: Packs> Span<'_, '_, '_, T> {
         }
         let mut scores = [[s.splat(0.0); SPAN_TILES]; G];
         for tile in 0..SPAN_TILES {
-            self.ahead.advance();
-            let sums = Tile::<T, G> { queries: lines, keys: &self.packed.keys[tile * steps..][..steps], numbers: PhantomData };
+            self.ahead.advance(1);
+            let sums = Tile::<G> { queries: lines, keys: &self.packed.keys[tile * steps..][..steps] };
             let sums = sums.scores(s);
             for g in 0..G {
                 scores[g][tile] = scaled(s, (shape, softcap), sums[g], s.splat(0.0));
             }
         }
-        let (weights, shrink) = softmax_step::<T, S, G>(s, &scores, SPAN_TILES, &mut running);
+        let (weights, shrink) = softmax_step::<S, G>(s, &scores, SPAN_TILES, &mut running);
         for g in 0..G {
             self.rows[queries[g].row].1[running_at(queries[g])..][..2].copy_from_slice(&running[g]);
         }
-        if T::PAIRED { self.weigh_pairs(s, queries, &weights, &shrink) } else { self.weigh(s, queries, &weights, &shrink) }
+        self.weigh(s, queries, &weights, &shrink);
     }
 
-    /// As `Numbers::weigh` of widened numbers.
+    /// As `numbers::weigh`.
     #[inline(always)]
     fn weigh<S: Simd, const G: usize>(
         &mut self,
@@ -242,7 +216,7 @@ impl<T: Packs> Span<'_, '_, '_, T> {
         let values: &[[Line; SPAN]; N] = self.packed.values[first..].first_chunk().expect("a value has so many numbers");
         let value_dim = self.heads.shape.value_dim();
         for _ in 0..N {
-            self.ahead.advance();
+            self.ahead.advance(1);
         }
 
         let mut sums = [[s.splat(0.0); N]; G];
@@ -274,64 +248,16 @@ impl<T: Packs> Span<'_, '_, '_, T> {
         }
         N
     }
-
-    /// As `Numbers::weigh` of [`Pairs`].
-    #[inline(always)]
-    fn weigh_pairs<S: Simd, const G: usize>(
-        &mut self,
-        s: S,
-        queries: [Query; G],
-        weights: &[[S::V; SPAN_TILES]; G],
-        shrink: &[f32; LANES],
-    ) {
-        let mut stored = [[[0; LANES]; SPAN_TILES / 2]; G];
-        for g in 0..G {
-            for two in 0..SPAN_TILES / 2 {
-                s.store_words(s.narrow(weights[g][2 * two], weights[g][2 * two + 1]), &mut stored[g][two]);
-            }
-        }
-        for (column, values) in self.packed.values.iter().enumerate() {
-            self.ahead.advance();
-            let mut sums = [[s.splat(0.0); 2]; G];
-            for pair in 0..SPAN / 2 {
-                let (low, high) = (s.words(&values[2 * pair].0), s.words(&values[2 * pair + 1].0));
-                for g in 0..G {
-                    let weight = s.splat_word(stored[g].as_flattened()[pair]);
-                    sums[g] = [s.dot_pairs(sums[g][0], low, weight), s.dot_pairs(sums[g][1], high, weight)];
-                }
-            }
-            for g in 0..G {
-                let sums = s.in_order(sums[g]);
-                for half in 0..2 {
-                    let before = self.sums_so_far(s, queries[g], 2 * column + half);
-                    s.store(s.fma(before, s.splat(shrink[g]), sums[half]), self.sums(queries[g], 2 * column + half));
-                }
-            }
-        }
-    }
-
-    /// Register `index` of a query's weighted sums.
-    #[inline(always)]
-    fn sums(&mut self, Query { row, head }: Query, index: usize) -> &mut [f32; LANES] {
-        let at = head * self.heads.shape.value_dim() + index * LANES;
-        self.rows[row].1[at..].first_chunk_mut().expect("a head has so many numbers")
-    }
-
-    #[inline(always)]
-    fn sums_so_far<S: Simd>(&mut self, s: S, query: Query, index: usize) -> S::V {
-        if self.is_first { s.splat(0.0) } else { s.load(self.sums(query, index)) }
-    }
 }
 
 /// `G` queries and 16 packed keys, a register's worth of elements in each step.
-struct Tile<'a, T, const G: usize> {
+struct Tile<'a, const G: usize> {
     queries: [&'a [Line]; G],
     keys: &'a [[Line; LANES]],
-    numbers: PhantomData<T>,
 }
 
-impl<T: Packs, const G: usize> Tile<'_, T, G> {
-    /// As `Numbers::scores`: what is a lane there is a register here.
+impl<const G: usize> Tile<'_, G> {
+    /// As `numbers::scores`: what is a lane there is a register here.
     #[inline(always)]
     fn scores<S: Simd>(&self, s: S) -> [S::V; G] {
         let first = add(s, self.four_leaves(s, 0), self.four_leaves(s, 4));
@@ -360,10 +286,7 @@ impl<T: Packs, const G: usize> Tile<'_, T, G> {
                 let lane = S::FOLD_ORDER[first + l];
                 for g in 0..G {
                     let query = self.queries[g][step].0[lane];
-                    sums[l][g] = match T::PAIRED {
-                        true => s.dot_pairs(sums[l][g], s.words(&keys[lane].0), s.splat_word(query)),
-                        false => s.fma(s.splat(f32::from_bits(query)), load(s, &keys[lane]), sums[l][g]),
-                    };
+                    sums[l][g] = s.fma(s.splat(f32::from_bits(query)), load(s, &keys[lane]), sums[l][g]);
                 }
             }
         }

@@ -192,6 +192,6 @@ impl<T: Widened, const G: usize> Values<'_, T, G> {
 
 /// Numbers `LANES * c` and on of a head's sums.
 #[inline(always)]
-pub(super) fn of_head(out: &mut [f32], head: usize, value_dim: usize, c: usize) -> &mut [f32; LANES] {
+fn of_head(out: &mut [f32], head: usize, value_dim: usize, c: usize) -> &mut [f32; LANES] {
     out[head * value_dim + c * LANES..].first_chunk_mut().expect("a head has so many numbers")
 }

@@ -1,6 +1,8 @@
 //! One row of decode attention: stretches of the context, KV heads, spans, query heads, in this order.
 
-use super::numbers::Numbers;
+use std::marker::PhantomData;
+
+use super::numbers::{self, Widened};
 use super::{DecodeShape, HeadRange, Heads, PART_TOKENS, RowPart};
 use crate::lanes::{Kernel, LANES, Simd, exp, sigmoid};
 use crate::slab::Place;
@@ -19,28 +21,27 @@ type Running = [f32; 2];
 pub(super) const NO_SCORES: Running = [f32::NEG_INFINITY, 0.0];
 
 /// One part of a row, checked.
-pub(super) struct Row<'a, T: Numbers> {
+pub(super) struct Row<'a, T> {
     heads: Heads<'a>,
     part: &'a RowPart<'a>,
-    query: &'a [T::Query],
+    query: &'a [f32],
     /// Weighted sums of V.
     out: &'a mut [f32],
     running: &'a mut [Running],
+    numbers: PhantomData<T>,
 }
 
-impl<'a, T: Numbers> Row<'a, T> {
-    pub(super) fn new(heads: Heads<'a>, part: &'a RowPart<'a>, query: &'a [T::Query], sums: &'a mut [f32]) -> Self {
+impl<'a, T: Widened> Row<'a, T> {
+    pub(super) fn new(heads: Heads<'a>, part: &'a RowPart<'a>, query: &'a [f32], sums: &'a mut [f32]) -> Self {
         let (out, running) = sums.split_at_mut(heads.shape.heads * heads.shape.value_dim());
-        Self { heads, part, query, out, running: running.as_chunks_mut().0 }
+        Self { heads, part, query, out, running: running.as_chunks_mut().0, numbers: PhantomData }
     }
 }
 
-impl<T: Numbers> Kernel for Row<'_, T> {
-    const BF16: bool = T::PAIRED;
-
+impl<T: Widened> Kernel for Row<'_, T> {
     #[inline(always)]
     fn run<S: Simd>(self, s: S) {
-        let Row { heads: Heads { shape, range, softcap }, part, query, out, running } = self;
+        let Row { heads: Heads { shape, range, softcap }, part, query, out, running, .. } = self;
         let group = shape.heads / shape.kv_heads;
         out.fill(0.0);
         running.fill(NO_SCORES);
@@ -50,7 +51,7 @@ impl<T: Numbers> Kernel for Row<'_, T> {
         while start < part.context.end {
             let (end, next) = stretch(shape, part, start, &mut places);
             let mut ahead = Ahead::new(next, (shape, range), 2 * shape.kv_heads * (end - start).div_ceil(LANES));
-            let queries = query.chunks_exact(group * T::query_len(shape.head_dim));
+            let queries = query.chunks_exact(group * shape.head_dim);
             let sums = running.chunks_exact_mut(group).zip(out.chunks_exact_mut(group * shape.value_dim()));
             let mut from = start;
             for (kv_head, (query, (running, out))) in queries.zip(sums).enumerate() {
@@ -154,6 +155,17 @@ impl<'a, N> Span<'a, N> {
     pub(super) fn tiles(&self) -> &[Tile<'a, N>] {
         &self.tiles[..self.count]
     }
+
+    /// Its tiles, and empty ones behind them.
+    #[inline(always)]
+    pub(super) const fn all_tiles(&self) -> &[Tile<'a, N>; SPAN_TILES] {
+        &self.tiles
+    }
+
+    #[inline(always)]
+    pub(super) const fn end(&self) -> usize {
+        self.end
+    }
 }
 
 /// Tiles of a KV head from a token on. A tile ends with its block.
@@ -182,23 +194,23 @@ pub(super) fn span<'a, N: bytemuck::Pod>(
 
 /// One span of one KV head for all its query heads, `GROUP` at a time.
 #[inline(always)]
-fn group_span<T: Numbers, S: Simd>(
+fn group_span<T: Widened, S: Simd>(
     s: S,
     (shape, softcap): (&DecodeShape, Option<f32>),
-    query: &[T::Query],
-    tiles: &[Tile<'_, T::Number>],
+    query: &[f32],
+    tiles: &[Tile<'_, T>],
     ahead: &mut Ahead<'_>,
     running: &mut [Running],
     out: &mut [f32],
 ) {
-    let (query_len, value_dim) = (T::query_len(shape.head_dim), shape.value_dim());
+    let (query_len, value_dim) = (shape.head_dim, shape.value_dim());
     let has_avx2_loops = S::IS_AVX2 && matches!((shape.head_dim, value_dim), (64, 64) | (128, 128));
-    let is_wide = !T::PAIRED && (S::ROWS >= WIDE_GROUP || has_avx2_loops) && running.len().is_multiple_of(WIDE_GROUP);
+    let is_wide = (S::ROWS >= WIDE_GROUP || has_avx2_loops) && running.len().is_multiple_of(WIDE_GROUP);
     let heads = if is_wide { WIDE_GROUP } else { GROUP };
     let parts = query.chunks(heads * query_len).zip(running.chunks_mut(heads)).zip(out.chunks_mut(heads * value_dim));
     for ((query, running), out) in parts {
         match running.len() {
-            WIDE_GROUP if const { !T::PAIRED && (S::ROWS >= WIDE_GROUP || S::IS_AVX2) } => {
+            WIDE_GROUP if const { S::ROWS >= WIDE_GROUP || S::IS_AVX2 } => {
                 step::<T, S, WIDE_GROUP>(s, (shape, softcap), query, tiles, ahead, running, out);
             }
             1 => step::<T, S, 1>(s, (shape, softcap), query, tiles, ahead, running, out),
@@ -220,14 +232,20 @@ static LACKING: [f32; 2 * LANES] = {
     mask
 };
 
+/// What is added to the scores of a tile of so many `tokens`.
+#[inline(always)]
+pub(super) fn mask_of<S: Simd>(s: S, tokens: usize) -> S::V {
+    s.load(LACKING[LANES - tokens..].first_chunk().expect("no tile lacks more than it has"))
+}
+
 /// For `G` query heads: scores, softmax step, weighted sum.
 #[allow(clippy::needless_range_loop, reason = "it counts in several slices")]
 #[inline(always)]
-fn step<T: Numbers, S: Simd, const G: usize>(
+fn step<T: Widened, S: Simd, const G: usize>(
     s: S,
     (shape, softcap): (&DecodeShape, Option<f32>),
-    query: &[T::Query],
-    tiles: &[Tile<'_, T::Number>],
+    query: &[f32],
+    tiles: &[Tile<'_, T>],
     ahead: &mut Ahead<'_>,
     running: &mut [Running],
     out: &mut [f32],
@@ -236,19 +254,18 @@ fn step<T: Numbers, S: Simd, const G: usize>(
     for at in 0..tiles.len() {
         let keys = tiles[at][0];
         let place = ahead.next_or(keys);
-        let lacking = LANES - keys.len() / T::len(shape.head_dim);
-        let mask = s.load(LACKING[lacking..].first_chunk().expect("no tile lacks more than it has"));
-        let sums = T::scores::<S, G>(s, shape.head_dim, query, keys, place);
+        let mask = mask_of(s, keys.len() / T::len(shape.head_dim));
+        let sums = numbers::scores::<T, S, G>(s, shape.head_dim, query, keys, place);
         for g in 0..G {
             scores[g][at] = scaled(s, (shape, softcap), sums[g], mask);
         }
     }
-    let (weights, shrink) = softmax_step::<T, S, G>(s, &scores, tiles.len(), running);
+    let (weights, shrink) = softmax_step::<S, G>(s, &scores, tiles.len(), running);
     let mut places = [Place::of(tiles[0][1]); SPAN_TILES];
     for at in 0..tiles.len() {
         places[at] = ahead.next_or(tiles[at][1]);
     }
-    T::weigh::<S, G>(s, shape, &weights, &shrink, tiles, places, out);
+    numbers::weigh::<T, S, G>(s, shape, &weights, &shrink, tiles, places, out);
 }
 
 /// The scores of a tile, from its dot products.
@@ -267,7 +284,7 @@ pub(super) fn scaled<S: Simd>(s: S, (shape, softcap): (&DecodeShape, Option<f32>
 /// Advances the softmax of `G` heads by so many `tiles` of scores. Gives their weights, and by what each head's sums so far shrink.
 #[allow(clippy::needless_range_loop, reason = "it counts in several slices")]
 #[inline(always)]
-pub(super) fn softmax_step<T: Numbers, S: Simd, const G: usize>(
+pub(super) fn softmax_step<S: Simd, const G: usize>(
     s: S,
     scores: &[[S::V; SPAN_TILES]; G],
     tiles: usize,
@@ -288,7 +305,7 @@ pub(super) fn softmax_step<T: Numbers, S: Simd, const G: usize>(
     for g in 0..G {
         let (base, mut total) = (s.splat(running[g][0]), s.splat(0.0));
         for at in 0..tiles {
-            weights[g][at] = T::exponential(s, s.sub(scores[g][at], base));
+            weights[g][at] = exp(s, s.sub(scores[g][at], base));
             total = s.add(total, weights[g][at]);
         }
         running[g][1] = running[g][1] * shrink[g] + s.sum(total);

@@ -366,12 +366,6 @@ impl<const DOT: bool, const VNNI: bool> Simd for Avx512<DOT, VNNI> {
     }
 
     #[inline(always)]
-    fn pairs(self, from: &[u16; 2 * LANES]) -> __m512i {
-        // SAFETY: `self` proves AVX-512; 64 bytes are read from an array of 32 halves.
-        unsafe { _mm512_loadu_si512(from.as_ptr().cast()) }
-    }
-
-    #[inline(always)]
     fn dot_pairs(self, sum: __m512, a: __m512i, b: __m512i) -> __m512 {
         if !DOT {
             let sum = self.fma(self.low_halves(a), self.low_halves(b), sum);

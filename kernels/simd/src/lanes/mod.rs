@@ -222,15 +222,6 @@ pub(crate) trait Simd: Copy {
     }
     /// Words to memory.
     fn store_words(self, x: Self::I, to: &mut [u32; LANES]);
-    /// Bits of bfloat16 from memory, two to a word.
-    #[inline(always)]
-    fn pairs(self, from: &[u16; 2 * LANES]) -> Self::I {
-        let mut words = [0; LANES];
-        for (word, [low, high]) in words.iter_mut().zip(from.as_chunks().0) {
-            *word = u32::from(*low) | u32::from(*high) << 16;
-        }
-        self.words(&words)
-    }
     /// `sum + a . b` in each lane: the two bfloat16 of a word of `a` with those of `b`.
     #[inline(always)]
     fn dot_pairs(self, sum: Self::V, a: Self::I, b: Self::I) -> Self::V {

@@ -236,11 +236,6 @@ impl<const DOT: bool, const I8MM: bool> Simd for Neon<DOT, I8MM> {
     }
 
     #[inline(always)]
-    fn pairs(self, from: &[u16; 2 * LANES]) -> Self::I {
-        bytemuck::cast(*from)
-    }
-
-    #[inline(always)]
     fn load_bf16(self, from: &[u16; LANES]) -> Self::V {
         let [a, b]: [uint16x8_t; 2] = bytemuck::cast(*from);
         // SAFETY: `self` proves NEON.

@@ -122,8 +122,8 @@ fn words_are_what_they_say<S: Simd>(s: S) {
 /// Pairs from two places at a time, multiplied, and back in order.
 fn pairs_come_back_in_order<S: Simd>(s: S) {
     let half = |x: u32| (x as f32).to_bits() >> 16; // whole numbers below 256 are exact
-    let halves = |from: u32| std::array::from_fn(|i| half(from + i as u32) as u16);
-    let (a, b) = (s.pairs(&halves(1)), s.pairs(&halves(100)));
+    let halves = |from: u32| std::array::from_fn(|i| half(from + 2 * i as u32) | half(from + 2 * i as u32 + 1) << 16);
+    let (a, b) = (s.words(&halves(1)), s.words(&halves(100)));
     let [first, second] = s.interleave(a, b);
     let weights = s.splat_word(half(2) | half(3) << 16);
     let sums = s.in_order([s.dot_pairs(s.splat(1.0), first, weights), s.dot_pairs(s.splat(1.0), second, weights)]);
