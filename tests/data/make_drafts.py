@@ -4,8 +4,8 @@ usage: make_drafts.py [NAME...]        (needs transformers and torch; the tests 
 
 In their language each token is a fixed permutation of the token six places back, which prompt lookup cannot draft.
 At position t a head takes token t + 1 and the model's hidden state, as in vLLM's `deepseek_mtp.py`,
-`nemotron_h_mtp.py`, `deepseek_v4/*/mtp.py` and `llama_eagle3.py`. An MTP head's layers are those of transformers.
-Only the first draft position is trained.
+`nemotron_h_mtp.py`, `llama_eagle3.py`, and the `mtp.py` of `deepseek_v4`, `glm5next` and `qwen4_exp`. An MTP head's
+layers are those of transformers. Only the first draft position is trained.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import Any
 import torch
 from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
-from transformers import AutoConfig, AutoModelForCausalLM
+from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageTextToText
 
 HERE = pathlib.Path(__file__).parent
 VOCAB, LAG, LENGTH, BATCH, STEPS_MAX = 64, 6, 60, 12, 1500
@@ -77,6 +77,51 @@ MTP: dict[str, tuple[str, dict[str, Any], dict[str, Any]]] = {
         },
         {"num_hidden_layers": 1, "compress_ratios": [0]},
     ),
+    "tiny-glm5-next-mtp": (
+        "tiny-glm5-next",
+        {
+            "num_hidden_layers": 2,
+            "hidden_size": 48,
+            "hc_mult": 2,
+            "hc_sinkhorn_iters": 2,
+            "linear_conv_kernel_dim": 8,
+            "linear_head_dim": 16,
+            "kv_lora_rank": 48,
+            "swiglu_limit": 10.0,
+            "index_topk": 52,
+            "indexer_types": ["full"] * 2,
+            "layer_types": ["linear_attention", "indexed_attention"],
+            "mlp_layer_types": ["dense"] * 2,
+        },
+        {
+            "num_hidden_layers": 1,
+            "hc_mult": 1,
+            "indexer_types": ["full"],
+            "layer_types": ["indexed_attention"],
+            "mlp_layer_types": ["sparse"],
+        },
+    ),
+    "tiny-qwen4-moe-mtp": (
+        "tiny-qwen4-moe-multimodal",
+        {
+            "num_hidden_layers": 2,
+            "hidden_size": 48,
+            "hc_count": 2,
+            "linear_conv_kernel_dim": 8,
+            "linear_value_head_dim": 16,
+            "indexer_budget": 52,
+            "layer_types": ["linear_attention", "indexed_attention"],
+            "ple_layer_ids": [1],
+        },
+        {"num_hidden_layers": 1, "layer_types": ["indexed_attention"], "ple_layer_ids": []},
+    ),
+}
+GLM5, QWEN4 = "glm5_next_text", "qwen4_moe_text"
+QWEN4_NAMES = {
+    "enorm": "pre_fc_norm_embedding",
+    "hnorm": "pre_fc_norm_hidden",
+    "e_proj": "fc_embedding",
+    "h_proj": "fc_hidden",
 }
 # An EAGLE-3 head for a trained model. Its draft vocabulary lacks the special tokens.
 EAGLE3, EAGLE3_MODEL, SPECIAL = "tiny-eagle3", "tiny-deepseek-v3-mtp", 3
@@ -99,16 +144,26 @@ EAGLE3_CONFIG: dict[str, Any] = {
 
 
 def build(config: dict[str, Any]) -> Any:
+    kind: Any = AutoModelForCausalLM
+    if config["model_type"] == GLM5:
+        # transformers has its LM head only beside the vision tower.
+        kind = AutoModelForImageTextToText
+        config = json.loads((HERE / "tiny-glm5-next" / "config.json").read_text()) | {"text_config": config}
     with tempfile.TemporaryDirectory() as folder:
         pathlib.Path(folder, "config.json").write_text(json.dumps(config))
-        return AutoModelForCausalLM.from_config(AutoConfig.from_pretrained(folder), attn_implementation="eager").float()
+        return kind.from_config(AutoConfig.from_pretrained(folder), attn_implementation="eager").float()
+
+
+def decoder(model: Any) -> Any:
+    return getattr(model.base_model, "language_model", model.base_model)
 
 
 def stored(model: Any) -> dict[str, Tensor]:
     """Its tensors under the names of published checkpoints."""
     with tempfile.TemporaryDirectory() as folder:
         model.save_pretrained(folder)
-        return {name: tensor.clone() for name, tensor in load_file(f"{folder}/model.safetensors").items()}
+        tensors = load_file(f"{folder}/model.safetensors")
+        return {name: tensor.clone() for name, tensor in tensors.items() if ".visual." not in name}
 
 
 def norm(width: int, eps: float) -> nn.RMSNorm:
@@ -119,26 +174,39 @@ def norm(width: int, eps: float) -> nn.RMSNorm:
 
 def run(model: Any, ids: Tensor) -> tuple[Tensor, list[Tensor], Tensor]:
     """The logits, the hidden state before the first layer and after each, and the final norm's output."""
-    layers, states = model.base_model.layers, []
+    layers, states = decoder(model).layers, []
     hooks = [layers[0].register_forward_pre_hook(lambda _, args: states.append(args[0]))]
     hooks += [
         layer.register_forward_hook(lambda _, __, out: states.append(out[0] if isinstance(out, tuple) else out))
         for layer in layers
     ]
-    normed = model.base_model(input_ids=ids, use_cache=False).last_hidden_state
+    normed = decoder(model)(input_ids=ids, use_cache=False).last_hidden_state
     for hook in hooks:
         hook.remove()
     return model.lm_head(normed), states, normed
+
+
+class PlainResidual(nn.Module):
+    """Takes the place of a hyper-connection, for one stream."""
+
+    def forward(self, streams: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+        ones = torch.ones(streams.shape[:3])
+        return ones, ones.unsqueeze(3), streams.squeeze(2)
 
 
 class Mtp(nn.Module):
     def __init__(self, config: dict[str, Any]) -> None:
         super().__init__()
         width, eps = config["hidden_size"], config.get("rms_norm_eps", 1e-5)
-        self.inner, self.has_streams = build(config), "hc_mult" in config
+        self.inner, self.kind = build(config), config["model_type"]
+        self.has_streams = self.kind in ("deepseek_v4", QWEN4)
+        if self.kind == GLM5:
+            layer = decoder(self.inner).layers[0]
+            layer.attn_hc = layer.ffn_hc = PlainResidual()
         projections = {"e_proj": width, "h_proj": width} if self.has_streams else {"eh_proj": 2 * width}
         linears = {name: nn.Linear(columns, width, bias=False) for name, columns in projections.items()}
-        self.inputs = nn.ModuleDict({"enorm": norm(width, eps), "hnorm": norm(width, eps), **linears})
+        state_width = width * config.get("hc_count", 1)
+        self.inputs = nn.ModuleDict({"enorm": norm(width, eps), "hnorm": norm(state_width, eps), **linears})
 
     def combine(self, states: list[Tensor], normed: Tensor) -> Tensor:
         return states[-1] if self.has_streams else normed
@@ -147,17 +215,21 @@ class Mtp(nn.Module):
         """The logits, and the states that the next draft token takes."""
         own = self.inputs
         embedded, states = own["enorm"](model.get_input_embeddings()(ids)), own["hnorm"](states)
-        fused = (
-            own["h_proj"](states) + own["e_proj"](embedded).unsqueeze(2)
-            if self.has_streams
-            else own["eh_proj"](torch.cat([embedded, states], -1))
-        )
-        hook = self.inner.base_model.layers[0].register_forward_pre_hook(lambda _, args: (fused, *args[1:]))
+        if self.has_streams:
+            streams = states.view(*ids.shape, -1, embedded.shape[-1])
+            fused = (own["h_proj"](streams) + own["e_proj"](embedded).unsqueeze(2)).view(states.shape)
+        else:
+            fused = own["eh_proj"](torch.cat([embedded, states], -1))
+        if self.kind == GLM5:
+            fused = fused.unsqueeze(2)
+        hook = decoder(self.inner).layers[0].register_forward_pre_hook(lambda _, args: (fused, *args[1:]))
         _, hidden, normed = run(self.inner, ids)
         hook.remove()
         return model.lm_head(normed), self.combine(hidden, normed)
 
     def tensors(self, config: dict[str, Any]) -> dict[str, Tensor]:
+        if self.kind == QWEN4:
+            return self.qwen4_tensors()
         first, final = {
             "nemotron_h": ("mtp.layers.0.", "mtp.layers.1.final_layernorm.weight"),
             "deepseek_v4": ("mtp.0.", "mtp.0.norm.weight"),
@@ -167,13 +239,23 @@ class Mtp(nn.Module):
         )
         tensors = {first + name: tensor for name, tensor in self.inputs.state_dict().items()}
         for name, tensor in stored(self.inner).items():
-            name = name.removeprefix("model.").removeprefix("backbone.")
+            name = name.removeprefix("model.").removeprefix("backbone.").removeprefix("language_model.")
             if name.startswith("layers.1."):
                 tensors[f"mtp.{name}"] = tensor
             elif name.startswith(("layers.0.", "hc_head")):
                 tensors[first + name.removeprefix("layers.0.").replace("hc_head.hc_", "hc_head_")] = tensor
             elif name.startswith("norm"):
                 tensors[final] = tensor
+        return tensors
+
+    def qwen4_tensors(self) -> dict[str, Tensor]:
+        tensors = {}
+        for name, module in self.inputs.items():
+            # Qwen stores the weights of norms less one.
+            tensors[f"mtp.{QWEN4_NAMES[name]}.weight"] = module.weight.detach() - name.endswith("norm") * 1.0
+        for name, tensor in stored(self.inner).items():
+            if name.startswith(("model.layers.", "model.hyper_connection_mixer.")):
+                tensors["mtp." + name.removeprefix("model.")] = tensor
         return tensors
 
 
@@ -278,11 +360,15 @@ def save(name: str, config: dict[str, Any], tensors: dict[str, Tensor], goldens:
 
 def make_mtp(name: str) -> None:
     base, changes, of_head = MTP[name]
-    config = json.loads((HERE / base / "config.json").read_text()) | COMMON | changes
+    config = json.loads((HERE / base / "config.json").read_text())
+    config = config.get("text_config", config) | COMMON | changes
     model, head = build(config).eval(), Mtp(config | of_head).eval()
     permutation = torch.cat([torch.arange(SPECIAL), SPECIAL + torch.randperm(VOCAB - SPECIAL)])
     train(model, head, permutation, 0)
     goldens = [golden(model, head, sentences(permutation, 1, length), 0) for length in PROMPTS]
+    if head.kind in (GLM5, QWEN4):
+        # The longest sequence outgrows the indexer's budget, and Millrace's groups of tokens begin one token earlier.
+        del goldens[-1]["draft_logits_last"]
     save(name, config, stored(model) | head.tensors(config), goldens)
 
 

@@ -4,6 +4,7 @@
 
 mod eagle3;
 mod mtp;
+mod mtp_gguf;
 
 use std::path::Path;
 

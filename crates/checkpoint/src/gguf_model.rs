@@ -4,7 +4,7 @@
 
 use crate::directory_parts::Heads;
 use crate::families::{GgufFamily, InGguf, RopeExtent};
-use crate::gguf::Gguf;
+use crate::gguf::{Gguf, Info};
 use crate::weights::{Order, Slot, Weights};
 use crate::{
     Architecture, Attention, AttentionKind, CheckpointError, Grouped, LAYERS_MAX, Mlp, ModelConfig, ModelSpec, Norm, NormKind,
@@ -26,7 +26,7 @@ pub(crate) fn config(gguf: &Gguf<'_>, files: &[&[u8]], name: String) -> Result<M
     let keys = Keys { gguf, files, prefix };
     let (architecture, family) = keys.family()?;
     let hidden_size = keys.needed("embedding_length")?;
-    // Multi-token prediction layers come last, and are not used.
+    // Multi-token prediction layers come last, and are read as a draft head.
     let layers = keys.needed("block_count")?.saturating_sub(keys.count("nextn_predict_layers")?.unwrap_or(0));
     crate::parts::count(file, "num_hidden_layers", layers, LAYERS_MAX)?;
     let vocab_size = match keys.count("vocab_size")? {
@@ -246,12 +246,10 @@ pub(crate) fn fill(gguf: &Gguf<'_>, config: &ModelConfig, weights: &mut Weights)
     let spec = ModelSpec::new(config);
     let described: BTreeSet<&String> = spec.weights().into_iter().map(|weight| &weight.name).collect();
     for info in &gguf.tensors {
-        let (file, range, shape) = (info.file, info.range.clone(), info.shape.clone());
-        let slot = Slot { file, range, dtype: Ok(info.dtype), shape, order: Order::Canonical, quantized: None };
         let layer = info.name.strip_prefix("blk.").and_then(|rest| rest.split('.').next()?.parse::<usize>().ok());
         let unused_layer = layer.is_some_and(|layer| layer >= config.layers.len());
         let kind = info.name.rsplit('.').next().filter(|kind| matches!(*kind, "bias" | "scale") && !unused_layer);
-        for (name, slot) in names::in_gguf(config, family, &info.name, slot) {
+        for (name, slot) in names::in_gguf(config, family, &info.name, slot(info)) {
             if let Some(kind) = kind.filter(|_| !described.contains(&name)) {
                 return Err(CheckpointError::unsupported(gguf.file, format!("tensor {}", info.name), format!("a {kind}")));
             }
@@ -259,4 +257,10 @@ pub(crate) fn fill(gguf: &Gguf<'_>, config: &ModelConfig, weights: &mut Weights)
         }
     }
     Ok(())
+}
+
+/// Where a tensor lies, before its name says anything about its order.
+pub(crate) fn slot(info: &Info) -> Slot {
+    let Info { file, range, dtype, shape, .. } = info;
+    Slot { file: *file, range: range.clone(), dtype: Ok(*dtype), shape: shape.clone(), order: Order::Canonical, quantized: None }
 }

@@ -352,6 +352,22 @@ fn end_tokens(config: &ModelConfig, text: Option<&TextCodec>) -> Vec<u32> {
 }
 
 fn open_gguf(path: &Path) -> Result<Parts, CheckpointError> {
+    let (weights, parts) = read_gguf(path, |gguf, files, weights| {
+        let config = gguf_model::config(gguf, files, model_name(path))?;
+        gguf_model::fill(gguf, &config, weights)?;
+        let text = gguf_text::codec(gguf, config.vocab_size)?;
+        let tokenizer_digest = gguf_text::digest(gguf);
+        let generation = GenerationDefaults::of_gguf(gguf);
+        Ok(Parts { config, text, generation, weights: Weights::default(), tokenizer_digest })
+    })?;
+    Ok(Parts { weights, ..parts })
+}
+
+/// Maps all files of a GGUF model. `read` gets their joined headers and their bytes, and names the tensors.
+fn read_gguf<T>(
+    path: &Path,
+    read: impl FnOnce(&gguf::Gguf<'_>, &[&[u8]], &mut Weights) -> Result<T, CheckpointError>,
+) -> Result<(Weights, T), CheckpointError> {
     let mapped = MappedFile::open(path)?;
     if !mapped.bytes().starts_with(b"GGUF") {
         let reason = "neither a directory with config.json nor a file that begins with GGUF".to_owned();
@@ -368,14 +384,10 @@ fn open_gguf(path: &Path) -> Result<Parts, CheckpointError> {
         later.push(file);
     }
     let files: Vec<&[u8]> = std::iter::once(&mapped).chain(&later).map(MappedFile::bytes).collect();
-    let config = gguf_model::config(&gguf, &files, model_name(path))?;
-    gguf_model::fill(&gguf, &config, &mut weights)?;
-    let text = gguf_text::codec(&gguf, config.vocab_size)?;
-    let tokenizer_digest = gguf_text::digest(&gguf);
-    let generation = GenerationDefaults::of_gguf(&gguf);
+    let found = read(&gguf, &files, &mut weights)?;
     weights.files.push(mapped);
     weights.files.extend(later);
-    Ok(Parts { config, text, generation, weights, tokenizer_digest })
+    Ok((weights, found))
 }
 
 /// The id of a snapshot in the Hugging Face cache. Else the last part of the path without a `.gguf` ending and the number of the file. Links are not followed: download caches name what they point to by its digest.

@@ -63,10 +63,18 @@ impl<B: TensorOps> GatedStreams<B> {
 
     /// On the last stage, replaces the streams with the input of the LM head.
     pub(crate) fn end(&self, backend: &mut B, pass: &mut B::Pass<'_>) -> Result<(), ModelError> {
-        let Some(head) = &self.head else { return Ok(()) };
+        if self.head.is_none() {
+            return Ok(());
+        }
         let streams = backend.states(pass)?;
-        let merged = head.apply(backend, &streams)?.input;
+        let merged = self.merged(backend, &streams)?;
         backend.set_states(pass, merged)
+    }
+
+    /// The input of the LM head, from `streams`.
+    pub(crate) fn merged(&self, backend: &mut B, streams: &Tensor) -> Result<Tensor, ModelError> {
+        let head = self.head.as_ref().expect("the last stage merges the streams");
+        Ok(head.apply(backend, streams)?.input)
     }
 }
 

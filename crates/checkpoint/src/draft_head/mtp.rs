@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use super::{DraftHead, Result, Stored};
+use super::{DraftHead, Result, Stored, mtp_gguf};
 use crate::names::Renames;
 use crate::spec::HeadSpec;
 use crate::weights::Weights;
@@ -13,7 +13,7 @@ use crate::{Checkpoint, CheckpointError, HfOverrides, LayerConfig, LayerMixer, L
 /// Only a head has one of these.
 const PROJECTIONS: [&str; 4] = [".eh_proj.weight", ".e_proj.weight", "mtp.fc.weight", "mtp.fc_hidden.weight"];
 /// The fields of a config that count the layers of its head.
-const LAYER_COUNTS: [&str; 2] = ["num_nextn_predict_layers", "mtp_num_hidden_layers"];
+const LAYER_COUNTS: [&str; 3] = ["num_nextn_predict_layers", "mtp_num_hidden_layers", "num_mtp_layers"];
 /// What comes before `layers` or `mtp` in some checkpoints.
 const PREFIXES: [&str; 3] = ["model.", "language_model.", "model."];
 /// Most layers of one prediction step. Nemotron's has two.
@@ -22,40 +22,43 @@ const LAYERS_MAX: usize = 8;
 /// Qwen's modules beside the layers.
 const WHOLE: &Renames = &[
     ("fc.weight", "eh_proj.weight"),
+    ("fc_embedding.weight", "e_proj.weight"),
+    ("fc_hidden.weight", "h_proj.weight"),
     ("pre_fc_norm_embedding.weight", "enorm.weight"),
     ("pre_fc_norm_hidden.weight", "hnorm.weight"),
     ("norm.weight", "model.norm.weight"),
 ];
+/// Qwen4 has this module in place of a final norm.
+const STREAM_MIXER: &str = "hyper_connection_mixer.";
 /// The others keep such modules inside a layer.
 const INPUTS: [&str; 6] = ["enorm.", "hnorm.", "eh_proj.", "e_proj.", "h_proj.", "hc_head_"];
 const FINAL_NORMS: [&str; 2] = ["shared_head.norm.weight", "final_layernorm.weight"];
 
 impl DraftHead {
-    /// The model's MTP head, from its own files or from `directory`. `None` if they have none.
-    pub fn mtp(model: &Checkpoint, directory: Option<&Path>) -> Result<Option<Self>> {
-        if has_pooled_keys(model) && (directory.is_some() || model.tensor_names().any(is_projection)) {
-            return Err(CheckpointError::unsupported(model.path(), "MTP head", format!("that of {}", model.config.architecture)));
-        }
-        let (path, stored) = match directory.filter(|directory| *directory != model.path()) {
-            Some(directory) => (directory, Stored::open(directory, &HfOverrides::default())?),
-            None if !model.tensor_names().any(is_projection) => return Ok(None),
-            None if model.path().is_dir() => (model.path(), Stored::open(model.path(), &model.overrides)?),
-            None => return Err(CheckpointError::unsupported(model.path(), "MTP head", "in a GGUF file")),
-        };
-        let places = || stored.slots.iter().filter_map(|(name, _)| place(name, model.config.layers.len()));
-        let last = places().filter(|(_, tensor)| FINAL_NORMS.contains(tensor)).filter_map(|(layer, _)| layer).min();
-        let layers = last.filter(|last| *last < LAYERS_MAX).map_or(1, |last| last + 1);
-        let stored = stored.renamed(|name| renamed(name, model.config.layers.len(), layers));
-        if stored.slots.is_empty() {
+    /// The model's MTP head, from its own files or from `source`, a directory or a GGUF file. `None` if they have none.
+    pub fn mtp(model: &Checkpoint, source: Option<&Path>) -> Result<Option<Self>> {
+        let path = source.unwrap_or(model.path());
+        if path == model.path() && !model.tensor_names().any(is_projection) {
             return Ok(None);
         }
-        let mut config = ModelConfig {
-            layers: vec![LayerConfig::PLAIN; layers],
-            layer_table: None,
-            tie_word_embeddings: true,
-            ..model.config.clone()
+
+        let mut config =
+            ModelConfig { layers: vec![LayerConfig::PLAIN], layer_table: None, tie_word_embeddings: true, ..model.config.clone() };
+        // GLM-5.3-Flash's head has one residual stream.
+        if config.mean_of_streams {
+            config.streams = None;
+            config.mean_of_streams = false;
+        }
+        let weights = if path.is_file() {
+            mtp_gguf::weights(path, &config, model.config.layers.len())?
+        } else {
+            directory_weights(path, model, &mut config)?
         };
-        let weights = stored.into_weights(&config)?;
+        if weights.names().next().is_none() {
+            return Ok(None);
+        }
+
+        let layers = config.layers.len();
         config.layers = (0..layers).map(|index| layer_of_head(&model.config, &weights, index)).collect();
         if let Some(experts) = &mut config.experts {
             experts.first_layer = 0;
@@ -73,7 +76,7 @@ impl DraftHead {
 impl Checkpoint {
     /// Whether a node would find an MTP head. Without the weight files, the config says so.
     pub fn has_mtp_head(&self) -> bool {
-        if !self.path().is_dir() || self.config.long_rope.is_some() || has_pooled_keys(self) {
+        if self.config.long_rope.is_some() {
             return false;
         }
         if self.has_weights() {
@@ -85,8 +88,17 @@ impl Checkpoint {
     }
 }
 
-fn has_pooled_keys(model: &Checkpoint) -> bool {
-    model.config.attention.indexing.as_ref().is_some_and(|indexing| indexing.pool.is_some())
+/// The tensors of the first prediction step in a directory. `head` gets as many layers as that step has.
+fn directory_weights(directory: &Path, model: &Checkpoint, head: &mut ModelConfig) -> Result<Weights> {
+    let overrides = if directory == model.path() { &model.overrides } else { &HfOverrides::default() };
+    let stored = Stored::open(directory, overrides)?;
+    let model_layers = model.config.layers.len();
+
+    let places = stored.slots.iter().filter_map(|(name, _)| place(name, model_layers));
+    let last = places.filter(|(_, tensor)| FINAL_NORMS.contains(tensor)).filter_map(|(layer, _)| layer).min();
+    let layers = last.filter(|last| *last < LAYERS_MAX).map_or(1, |last| last + 1);
+    head.layers = vec![LayerConfig::PLAIN; layers];
+    stored.renamed(|name| renamed(name, model_layers, layers)).into_weights(head)
 }
 
 fn is_projection(name: &str) -> bool {
@@ -112,6 +124,7 @@ fn place(name: &str, model_layers: usize) -> Option<(Option<usize>, &str)> {
 /// A tensor's name in a model that has only the head's first `layers` layers.
 fn renamed(name: &str, model_layers: usize, layers: usize) -> Option<String> {
     match place(name, model_layers)? {
+        (None, tensor) if tensor.starts_with(STREAM_MIXER) => Some(format!("model.{tensor}")),
         (None, tensor) => WHOLE.iter().find(|(own, _)| *own == tensor).map(|(_, canonical)| (*canonical).into()),
         (Some(layer), _) if layer >= layers => None,
         (Some(_), tensor) if FINAL_NORMS.contains(&tensor) => Some("model.norm.weight".into()),

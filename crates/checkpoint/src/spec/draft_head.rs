@@ -18,7 +18,7 @@ pub struct HeadSpec {
     pub combine: Combine,
     /// Of a token's embedding.
     pub embedding_norm: Norm,
-    /// Of the hidden state, or of each of its streams.
+    /// Of the hidden state, or of each of its streams. Qwen4's is of all streams together.
     pub hidden_norm: Norm,
     /// How the two norms' outputs enter the first layer.
     pub input: HeadInput,
@@ -33,6 +33,13 @@ pub struct HeadSpec {
 pub enum Combine {
     /// There is one, which goes through the model's final norm.
     FinalNorm,
+    /// There is one, and the mean of its residual streams goes through the model's final norm.
+    MeanOfStreams {
+        /// The model's streams.
+        streams: usize,
+        /// The norm expects its input to be so many times too large.
+        scale: f64,
+    },
     /// There is one, with all its residual streams.
     Streams,
     /// `projection(norm(all))`, where each first goes through its own norm, if there are any.
@@ -51,7 +58,7 @@ pub enum Combine {
 pub enum HeadInput {
     /// MTP (arXiv 2412.19437, section 2.2): a projection of both side by side.
     Projected(Linear),
-    /// DeepSeek-V4: a projection of the embedding is added to a projection of each stream.
+    /// DeepSeek-V4 and Qwen4: a projection of the embedding is added to a projection of each stream.
     Summed([Linear; 2]),
     /// EAGLE-3 (arXiv 2503.01840): attention takes both side by side, and is added to the hidden state.
     Concatenated {

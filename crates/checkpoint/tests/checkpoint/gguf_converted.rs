@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use data_encoding::HEXLOWER;
-use millrace_checkpoint::{Architecture, Checkpoint, Scaling};
+use millrace_checkpoint::{Architecture, Checkpoint, DraftHead, Scaling};
 use ring::digest::{SHA256, digest};
 use serde::Deserialize;
 
@@ -42,6 +42,38 @@ fn every_type_has_the_values_of_the_gguf_package() {
         let values: Vec<u8> = model.tensor("extra").unwrap().to_f32().iter().flat_map(|x| (x + 0.0).to_le_bytes()).collect();
         assert_eq!(HEXLOWER.encode(digest(&SHA256, &values).as_ref()), blocks.sha256, "{name}");
     }
+}
+
+#[test]
+fn an_mtp_head_has_the_weights_that_it_was_converted_from() {
+    for (file, source, directory) in [
+        ("qwen35", None, "tiny-qwen3-5-mtp"),
+        ("qwen35", Some("mtp-qwen35"), "tiny-qwen3-5-mtp"),
+        ("deepseek2", None, "tiny-deepseek-v3-mtp"),
+    ] {
+        let path = |name: &str| fixture(&format!("mtp-gguf/{name}.gguf"));
+        let model = Checkpoint::open(&path(file)).unwrap();
+        assert!(model.has_mtp_head(), "{file}");
+        let head = DraftHead::mtp(&model, source.map(path).as_deref()).unwrap().unwrap();
+
+        let original = Checkpoint::open(&fixture(&format!("drafts/{directory}"))).unwrap();
+        let original = DraftHead::mtp(&original, None).unwrap().unwrap();
+        assert_eq!(head.spec.weights().len(), original.spec.weights().len(), "{file}");
+        for weight in original.spec.weights() {
+            let [got, want] = [&head, &original].map(|head| head.checkpoint.tensor(&weight.name).unwrap().to_f32());
+            let is_rounded = |(got, want): (&f32, &f32)| (got - want).abs() <= want.abs() / 2048.0 + 1e-7;
+            assert!(got.len() == want.len() && got.iter().zip(&want).all(is_rounded), "{file}: {}", weight.name);
+        }
+    }
+}
+
+#[test]
+fn a_file_without_a_head_has_none_and_another_models_head_is_refused() {
+    let model = open("qwen35");
+    assert!(!model.has_mtp_head());
+    assert!(DraftHead::mtp(&model, None).unwrap().is_none());
+    let error = DraftHead::mtp(&model, Some(&fixture("mtp-gguf/mtp-qwen35.gguf"))).err().unwrap().to_string();
+    assert!(error.contains("mtp-qwen35.gguf") && error.contains("shape"), "{error}");
 }
 
 #[test]

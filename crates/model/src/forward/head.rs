@@ -7,13 +7,14 @@ mod load;
 use std::any::Any;
 use std::cell::Cell;
 
-use tch::Tensor;
+use tch::{Kind, Tensor};
 
 pub(crate) use self::load::{HeadSetup, load_head};
 use super::{Decoder, Running, SharedExperts};
 use crate::ModelError;
 use crate::backend::weights::{Ends, Norm};
 use crate::backend::{Backend, GraphMode, PassInput, Row, Tail, TensorOps};
+use crate::gated_streams::GatedStreams;
 use crate::hyper_connections::HyperConnections;
 
 /// A head in either backend. `model` is [`Forward::ends`](super::Forward::ends), of the same backend. Tensors are in f32.
@@ -62,6 +63,7 @@ struct Head<B: Backend> {
     /// With only its own embedding.
     embedding: Option<Ends<B>>,
     streams: Option<HyperConnections>,
+    gated_streams: Option<GatedStreams<B>>,
     norm: Norm<B>,
     lm_head: Option<B::Linear>,
     recycles_norm: bool,
@@ -69,6 +71,7 @@ struct Head<B: Backend> {
 
 enum Combine<B: Backend> {
     FinalNorm,
+    MeanOfStreams { streams: i64, scale: f64 },
     Streams,
     Projection { norm: Option<Norm<B>>, tap_norms: Vec<Norm<B>>, projection: B::Linear },
 }
@@ -76,6 +79,7 @@ enum Combine<B: Backend> {
 struct Input<B: Backend> {
     embedding_norm: Norm<B>,
     hidden_norm: Norm<B>,
+    hidden_norm_width: i64,
     fusion: Fusion<B>,
 }
 
@@ -96,7 +100,7 @@ impl<B: TensorOps> Input<B> {
         backend.embed(pass, embedding)?;
         let embedded = backend.normed_states(pass, &self.embedding_norm)?;
         let (tokens, width) = embedded.size2()?;
-        let normed = B::norm(&self.hidden_norm, &states.f_view([-1, width])?)?;
+        let normed = B::norm(&self.hidden_norm, &states.f_view([-1, self.hidden_norm_width])?)?.f_view([-1, width])?;
         let (input, residual) = match &self.fusion {
             Fusion::Projected(both) => (backend.matmul(both, &Tensor::f_cat(&[embedded, normed], 1)?)?, None),
             Fusion::Summed([of_embedding, of_stream]) => {
@@ -116,6 +120,10 @@ impl<B: TensorOps> HeadForward for Head<B> {
     fn combine(&mut self, tapped: &Tensor, model: &dyn Any) -> Result<Tensor, ModelError> {
         let (norm, tap_norms, projection) = match &self.combine {
             Combine::FinalNorm => return B::norm(&ends::<B>(model).norm, tapped),
+            Combine::MeanOfStreams { streams, scale } => {
+                let mean = tapped.f_unflatten(1, [*streams, -1])?.f_mean_dim(1, false, Kind::Float)?;
+                return B::norm(&ends::<B>(model).norm, &mean.f_mul_scalar(*scale)?);
+            }
             Combine::Streams => return Ok(tapped.shallow_clone()),
             Combine::Projection { norm, tap_norms, projection } => (norm, tap_norms, projection),
         };
@@ -145,7 +153,11 @@ impl<B: TensorOps> HeadForward for Head<B> {
     }
 
     fn predict(&mut self, hidden: &Tensor, model: &dyn Any) -> Result<Prediction, ModelError> {
-        let merged = self.streams.as_ref().map_or_else(|| Ok(hidden.shallow_clone()), |streams| streams.merged(hidden))?;
+        let merged = match (&self.streams, &self.gated_streams) {
+            (Some(streams), _) => streams.merged(hidden)?,
+            (None, Some(streams)) => streams.merged(&mut self.decoder.backend, hidden)?,
+            (None, None) => hidden.shallow_clone(),
+        };
         let normed = B::norm(&self.norm, &merged)?;
         let logits = self.decoder.backend.matmul(self.lm_head.as_ref().unwrap_or_else(|| ends::<B>(model).head()), &normed)?;
         Ok(Prediction { logits, states: if self.recycles_norm { normed } else { hidden.shallow_clone() } })

@@ -20,19 +20,34 @@ impl HeadSpec {
     /// `config` describes the head's layers, which follow those of `served`.
     pub(crate) fn mtp(config: &ModelConfig, served: &ModelConfig) -> Self {
         let (root, hidden) = (Module { config, prefix: String::new() }, config.hidden_size);
-        let (combine, input) = match config.streams {
-            Some(_) => (Combine::Streams, HeadInput::Summed(["e_proj", "h_proj"].map(|name| root.to_hidden(name, hidden)))),
-            None => (Combine::FinalNorm, HeadInput::Projected(root.to_hidden("eh_proj", 2 * hidden))),
+        let has_streams = config.streams.is_some() || config.gated_streams.is_some();
+        let input = if has_streams {
+            HeadInput::Summed(["e_proj", "h_proj"].map(|name| root.to_hidden(name, hidden)))
+        } else {
+            HeadInput::Projected(root.to_hidden("eh_proj", 2 * hidden))
         };
+        let combine = match served.streams {
+            _ if has_streams => Combine::Streams,
+            Some(streams) => {
+                let scale = Module { config: served, prefix: String::new() }.merged_scale();
+                Combine::MeanOfStreams { streams: streams.count, scale }
+            }
+            None => Combine::FinalNorm,
+        };
+        let hidden_norm = match config.gated_streams {
+            Some(streams) => root.rms_norm("hnorm", streams.count * hidden, config.norm.eps),
+            None => root.norm("hnorm"),
+        };
+
         Self {
             decoder: decoder(config),
             has_embedding: false,
             taps: vec![served.layers.len()],
             combine,
             embedding_norm: root.norm("enorm"),
-            hidden_norm: root.norm("hnorm"),
+            hidden_norm,
             input,
-            recycles_norm: config.streams.is_none(),
+            recycles_norm: !has_streams,
             token_ids: Vec::new(),
         }
     }

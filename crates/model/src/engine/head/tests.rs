@@ -188,6 +188,13 @@ fn deepseeks_head_drafts_as_its_reference() {
 }
 
 #[test]
+fn a_head_in_a_gguf_file_drafts() {
+    for (file, name, backend) in [("qwen35", OTHERS[0], BACKENDS[0]), ("deepseek2", DEEPSEEK, BACKENDS[1])] {
+        Node::at(&path(&format!("../mtp-gguf/{file}.gguf")), backend, 1).assert_accepts(name);
+    }
+}
+
+#[test]
 fn ranks_divide_a_heads_layer_and_only_the_first_has_its_ends() {
     let model = Checkpoint::open(&path(DEEPSEEK)).unwrap();
     for head in [DraftHead::mtp(&model, None).unwrap().unwrap(), DraftHead::eagle3(&model, &path(EAGLE3)).unwrap()] {
@@ -239,6 +246,11 @@ mod slow {
     #[test]
     fn each_other_kind_of_head_drafts_as_its_reference() {
         OTHERS.into_iter().chain([EAGLE3]).for_each(assert_drafts);
+    }
+
+    #[test]
+    fn heads_with_pooled_keys_draft_as_their_references() {
+        ["tiny-glm5-next-mtp", "tiny-qwen4-moe-mtp"].into_iter().for_each(assert_drafts);
     }
 
     #[test]

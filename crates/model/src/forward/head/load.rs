@@ -70,7 +70,18 @@ impl<B: TensorOps> Head<B> {
             (loader.norm(&spec.decoder.norm)?, spec.decoder.head.as_ref().map(|own| loader.linear(own)).transpose()?);
         let mut decoder = decoder()?;
         let streams = decoder.model.hyper_connections.take();
-        Ok(Box::new(Self { decoder, combine, input, embedding, streams, norm, lm_head, recycles_norm: spec.recycles_norm }))
+        let gated_streams = decoder.model.gated_streams.take();
+        Ok(Box::new(Self {
+            decoder,
+            combine,
+            input,
+            embedding,
+            streams,
+            gated_streams,
+            norm,
+            lm_head,
+            recycles_norm: spec.recycles_norm,
+        }))
     }
 }
 
@@ -83,6 +94,7 @@ impl<B: TensorOps> Combine<B> {
     fn load(spec: &spec::Combine, loader: &impl Loader<B>) -> Result<Self, ModelError> {
         Ok(match spec {
             spec::Combine::FinalNorm => Self::FinalNorm,
+            spec::Combine::MeanOfStreams { streams, scale } => Self::MeanOfStreams { streams: *streams as i64, scale: *scale },
             spec::Combine::Streams => Self::Streams,
             spec::Combine::Projection { norm, tap_norms, projection, .. } => Self::Projection {
                 norm: norm.as_ref().map(|norm| loader.norm(norm)).transpose()?,
@@ -100,6 +112,11 @@ impl<B: TensorOps> Input<B> {
             HeadInput::Summed([embedding, stream]) => Fusion::Summed([loader.linear(embedding)?, loader.linear(stream)?]),
             HeadInput::Concatenated { normed_residual, .. } => Fusion::Concatenated { normed_residual: *normed_residual },
         };
-        Ok(Self { embedding_norm: loader.norm(&spec.embedding_norm)?, hidden_norm: loader.norm(&spec.hidden_norm)?, fusion })
+        Ok(Self {
+            embedding_norm: loader.norm(&spec.embedding_norm)?,
+            hidden_norm: loader.norm(&spec.hidden_norm)?,
+            hidden_norm_width: spec.hidden_norm.weight.elements() as i64,
+            fusion,
+        })
     }
 }
