@@ -9,7 +9,7 @@
 // nothing of one another until the end, and there is nothing to wait for in the loop.
 //
 // With a latent (MLA), a value is the start of its key, so one load serves both. The macro ATTEND names the kernel, and GROUP_MAX
-// bounds the heads whose queries and sums fit registers. Without ATTEND, `latent_attention.cu` computes the parts.
+// bounds the heads whose queries and sums fit registers. Without ATTEND, and for drafts, `tiled_attention.cu` computes the parts.
 
 constexpr int THREADS = 128;
 // Query heads that share a KV head, and how many of them a block takes.
@@ -32,6 +32,12 @@ constexpr float NOTHING = -1e30f;
 // Numbers that a part leaves for each head: the weighted sum of values, the largest score, the sum of weights.
 constexpr int LEFT = VALUE_DIM + 2;
 
+// What a token sees, and how many positions a part of that has. A run is a token and its drafts: neighbouring tokens at consecutive
+// positions of one sequence, with the same first position and the same parts.
+struct Context {
+    u32 first, end, part_tokens, run_first, run_tokens;
+};
+
 #ifdef ATTEND
 // A team's keys or values of AHEAD tokens; nothing where a token or a vector is not there.
 struct Ahead {
@@ -53,16 +59,15 @@ __device__ __forceinline__ Ahead load(const u8 *cells, u64 slot_bytes, const u32
     return ahead;
 }
 
-// `queries`: [tokens][HEADS][HEAD_DIM]. `tables`: each token's slots, `table_len` of them. `contexts`: the first position that a token
-// sees, the end of what it sees, and how many positions a part has. `parts`: [tokens][gridDim.y][HEADS][LEFT].
+// `queries`: [tokens][HEADS][HEAD_DIM]. `tables`: each token's slots, `table_len` of them. `parts`: [tokens][gridDim.y][HEADS][LEFT].
 // With a `table_len` of 0, `tables` starts with the index in it of each token's first slot. A `cap` above 0 is a soft cap on scores.
 // The grid is (KV_HEADS * GROUPS, parts of the longest context, tokens).
 extern "C" __global__ void __launch_bounds__(THREADS) ATTEND(const ELEMENT *queries, const u8 *cells, u64 slot_bytes, const u32 *tables,
-                                                             u32 table_len, const u32 *contexts, float scale, float cap, float *parts) {
+                                                             u32 table_len, const Context *contexts, float scale, float cap, float *parts) {
     int kv_head = blockIdx.x / GROUPS, head = kv_head * SHARING + blockIdx.x % GROUPS * GROUP;
     int heads = min(GROUP, (kv_head + 1) * SHARING - head);
-    u32 single = blockIdx.z, end = contexts[3 * single + 1], length = contexts[3 * single + 2];
-    u32 begin = contexts[3 * single] + blockIdx.y * length;
+    u32 single = blockIdx.z, end = contexts[single].end, length = contexts[single].part_tokens;
+    u32 begin = contexts[single].first + blockIdx.y * length;
     if (begin >= end) return;
     end = min(end, begin + length);
     const u32 *table = tables + (table_len ? (u64)single * table_len : tables[single]);
@@ -176,9 +181,9 @@ extern "C" __global__ void __launch_bounds__(THREADS) ATTEND(const ELEMENT *quer
 
 // `out`: [tokens][HEADS][VALUE_DIM]. The grid is (HEADS, tokens); `parts_max` was gridDim.y of `attend`.
 // `sinks`, [HEADS] or null: a score without a value that joins each head's softmax.
-extern "C" __global__ void merge(const float *parts, u32 parts_max, const u32 *contexts, const float *sinks, ELEMENT *out) {
+extern "C" __global__ void merge(const float *parts, u32 parts_max, const Context *contexts, const float *sinks, ELEMENT *out) {
     u32 head = blockIdx.x, single = blockIdx.y;
-    u32 length = contexts[3 * single + 2], count = (contexts[3 * single + 1] - contexts[3 * single] + length - 1) / length;
+    u32 length = contexts[single].part_tokens, count = (contexts[single].end - contexts[single].first + length - 1) / length;
     const float *part = parts + ((u64)single * parts_max * HEADS + head) * LEFT;
     constexpr u64 STRIDE = (u64)HEADS * LEFT;
     float most = sinks ? sinks[head] : NOTHING;

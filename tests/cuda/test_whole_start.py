@@ -68,6 +68,7 @@ KERNELS = {
     "load_layer_runs": ("tiny-gpt-oss", "", "kernels"),
     "attend": DENSE,
     "attend_latent": LATENT,
+    "attend_drafts": DENSE,
     "merge": DENSE,
 }
 
@@ -138,8 +139,8 @@ class StartupCheck(unittest.TestCase):
 
     def test_a_fault_in_each_kernel_turns_its_path_off(self) -> None:
         for kernel, (model, flags, path) in KERNELS.items():
-            # Only bf16 rounds activations to FP8.
-            dtype = "bf16" if kernel == "quantize_fp8" else "f32"
+            # Only bf16 rounds activations to FP8, and attends on tensor cores.
+            dtype = "bf16" if kernel in ("quantize_fp8", "attend_drafts") else "f32"
             libraries = vllm_kernels() if path == "sparse-flash" else contextlib.nullcontext()
             with self.subTest(kernel), libraries, cluster(DATA / model, dtype=dtype) as running:
                 running.start("decode", f"{SMALL_STEPS} {flags}", kernel)

@@ -72,6 +72,12 @@ fn singles(slots: Range<usize>) -> impl Iterator<Item = StepRow> {
     slots.map(|slot| row(&[0], 0, [slot]))
 }
 
+/// Makes the second row a draft token of the first.
+fn with_draft(mut rows: Vec<StepRow>) -> Vec<StepRow> {
+    rows[1] = row(&[0], 1, [0]);
+    rows
+}
+
 /// Asks a head for two tokens, so that it runs both kinds of its decode passes.
 fn drafting(mut rows: Vec<StepRow>) -> Vec<StepRow> {
     for row in &mut rows {
@@ -118,6 +124,9 @@ impl WarmUp {
         worst.short(context).into_iter().try_for_each(&mut run)?;
         if self.captures {
             worst.captures().try_for_each(&mut run)?;
+            let may_have_drafts =
+                |rows: &Vec<StepRow>| speculation.tokens_max > 0 && (2..=speculation.rows_max).contains(&rows.len());
+            worst.captures().filter(may_have_drafts).map(with_draft).try_for_each(&mut run)?;
             worst
                 .captures()
                 .filter(|rows| speculation.head && rows.len() < speculation.rows_max)

@@ -35,7 +35,7 @@ use self::upload::{Homes, Prefetches};
 use super::cells::CellShape;
 use super::compile::load_module;
 use super::stream::Compute;
-use super::text::{CONTEXT_NUMBERS, SPAN_NUMBERS, THREADS, attend_grid, attention_kernel};
+use super::text::{CONTEXT_NUMBERS, SPAN_NUMBERS, THREADS, attend_grid, attention_kernel, draft_kernel};
 use crate::slab::{CELL_ALIGN, KvSlab, SeizedCell, SharedCell};
 use millrace_simd::attention::DecodeShape;
 
@@ -157,8 +157,10 @@ pub struct Singles {
     pub tables: OnDevice<i32>,
     /// Slots of each. With 0, `tables` starts with the index in it of each token's first slot, and tables have any length.
     pub table_len: usize,
-    /// `[count, 3]`: first position, end, positions of one part.
+    /// The [`context_numbers`](super::context_numbers) of each.
     pub contexts: OnDevice<i32>,
+    /// Whether the tokens of each run are to load their KV together.
+    pub has_drafts: bool,
     /// Parts of the longest context.
     pub parts_max: usize,
     /// Room for `[count, parts_max, heads, value_dim + 2]`.
@@ -197,6 +199,7 @@ struct Functions {
     load_layer_runs: CudaFunction,
     /// `attend` and `merge`, for shapes that they are for.
     attention: Option<(CudaFunction, CudaFunction)>,
+    attend_drafts: Option<CudaFunction>,
 }
 
 /// A device, its kernels, and the two places where a cell is kept. See the module text.
@@ -378,6 +381,7 @@ impl Gpu {
         let (kind @ Functions { shape, .. }, (cells, slot_bytes)) = self.cells_to_read(layer)?;
         let unfit = || GpuError::Shape { what: "numbers of a head", got: shape.head_dim, expected: 8 };
         let (attend, merge) = kind.attention.as_ref().ok_or_else(unfit)?;
+        let attend = kind.attend_drafts.as_ref().filter(|_| singles.has_drafts).unwrap_or(attend);
         let Singles { count, table_len, parts_max, .. } = *singles;
         let width = count * shape.heads * shape.head_dim;
         let queries = singles.queries.at_least("bytes of queries", shape.element.vector_bytes(width))?;
@@ -491,6 +495,7 @@ impl Functions {
             load_layer: function(&module, "load_layer")?,
             load_layer_runs: function(&module, "load_layer_runs")?,
             attention: attention.transpose()?,
+            attend_drafts: draft_kernel(shape).map(|name| function(&module, name)).transpose()?,
         })
     }
 }

@@ -37,6 +37,6 @@ pub use ops::{
 pub use quantized::{PackedFormat, PackedMatrix, PackedOps, PackedRows};
 pub use stream::{OwnStream, StreamUse};
 pub use text::{
-    CONTEXT_NUMBERS, SPAN_NUMBERS, THREADS, attend_grid, attention_kernel, can_attend, ops_text, part_tokens, part_tokens_within,
-    parts, parts_limit, text,
+    CONTEXT_NUMBERS, SPAN_NUMBERS, THREADS, attend_grid, attention_kernel, can_attend, context_numbers, draft_kernel, ops_text,
+    part_tokens, part_tokens_within, parts, parts_limit, text,
 };

@@ -1,5 +1,7 @@
 //! The text of the kernels for one shape, and the numbers that whoever launches them must know. Says nothing of devices.
 
+use std::ops::Range;
+
 use millrace_simd::attention::DecodeShape;
 use millrace_simd::element::Element;
 
@@ -7,8 +9,8 @@ use millrace_simd::element::Element;
 pub const THREADS: usize = 128;
 /// Threads of a block of the sampler, which has one block for each row.
 pub(super) const SAMPLE_THREADS: usize = 512;
-/// Numbers that say what a token sees: its first position, the end, and the positions of one part.
-pub const CONTEXT_NUMBERS: usize = 3;
+/// Numbers that say what a token sees: see [`context_numbers`].
+pub const CONTEXT_NUMBERS: usize = 5;
 /// Numbers of a span that is spilled: slot, first token in the block, tokens.
 pub const SPAN_NUMBERS: usize = 3;
 /// Query heads that one block of `attend` takes, at most.
@@ -54,18 +56,16 @@ pub fn text(shape: &DecodeShape) -> Option<String> {
     text += include_str!("../../cuda/gather.cu");
     text += include_str!("../../cuda/spill.cu");
     text += include_str!("../../cuda/shard.cu");
-    match attention_kernel(shape) {
-        Some(_) if uses_tensor_cores(shape) => {
-            text += &format!("#define WARPS {}\n#define ELEMENT_BYTES 2\n#define ALIGNED 1\n", THREADS / 32);
-            text += include_str!("../../cuda/paged_attention.cu");
-            text += include_str!("../../cuda/tiles.cuh");
-            text += include_str!("../../cuda/latent_attention.cu");
-        }
-        Some(name) => {
+    if let Some(name) = attention_kernel(shape) {
+        if !uses_tensor_cores(shape) {
             text += &format!("#define ATTEND {name}\n");
-            text += include_str!("../../cuda/paged_attention.cu");
         }
-        None => {}
+        text += include_str!("../../cuda/paged_attention.cu");
+    }
+    if draft_kernel(shape).is_some() {
+        text += &format!("#define WARPS {}\n#define ELEMENT_BYTES 2\n#define ALIGNED 1\n", THREADS / 32);
+        text += include_str!("../../cuda/tiles.cuh");
+        text += include_str!("../../cuda/tiled_attention.cu");
     }
     Some(text)
 }
@@ -94,6 +94,18 @@ pub fn attention_kernel(shape: &DecodeShape) -> Option<&'static str> {
     let Some(rank) = shape.latent else { return can_attend(shape).then_some("attend") };
     let whole = [shape.head_dim, rank].iter().all(|&dim| shape.element.vector_bytes(dim).is_multiple_of(VECTOR_BYTES));
     (shape.element != Element::Int8 && whole && shape.head_dim <= LATENT_DIM_MAX).then_some("attend_latent")
+}
+
+/// The kernel that takes the place of [`attention_kernel`] in a step with drafts, if there is one. Tensor cores would round f32.
+#[must_use]
+pub fn draft_kernel(shape: &DecodeShape) -> Option<&'static str> {
+    attention_kernel(shape).filter(|_| shape.element == Element::Bf16).map(|_| "attend_drafts")
+}
+
+/// `Context` in `paged_attention.cu`: a token sees `positions`, in parts of `part_tokens`, and belongs to the tokens `run` of its launch.
+#[must_use]
+pub fn context_numbers(positions: Range<usize>, part_tokens: usize, run: Range<usize>) -> [i32; CONTEXT_NUMBERS] {
+    [positions.start, positions.end, part_tokens, run.start, run.len()].map(|number| number as i32)
 }
 
 /// Whether `attend` and `merge` are there for a shape: keys and values of their own, of whole vectors, that fit registers.

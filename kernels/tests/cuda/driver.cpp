@@ -106,14 +106,14 @@ static std::string planted() {
 #endif
 }
 
-// How often a padded step with these contexts has run, which are three numbers for each row. 0 for other steps than the check of ranks.
+// How often a padded step with these contexts has run, which are five numbers for each row. 0 for other steps than the check of ranks.
 static unsigned padded_run(const unsigned *contexts, unsigned rows) {
     static std::map<unsigned, unsigned> runs;
     static unsigned last;
     const char *rank = getenv("MILLRACE_INTERNAL_RANK");
     if (!rank || strcmp(rank, "1") != 0 || rows != 4) return 0;
     unsigned end = contexts[1];
-    if (end > 8 || contexts[4] + 2 != end || contexts[7] + 3 != end) return 0;
+    if (end > 8 || contexts[6] + 2 != end || contexts[11] + 3 != end) return 0;
     // Each layer has the same contexts.
     if (end != last) runs[last = end]++;
     return runs[end];

@@ -24,10 +24,10 @@ class Tampered {
         return arg<T *>(index) = own;
     }
 
-    // Each token has its first position, its end, and the length of a part.
+    // Each token has its first position, its end, the length of a part, and two numbers for its run.
     void contexts(const std::string &fault, int index, unsigned tokens) {
-        unsigned *context = copy<unsigned>(index, 3 * tokens);
-        for (; tokens--; context += 3) {
+        unsigned *context = copy<unsigned>(index, 5 * tokens);
+        for (; tokens--; context += 5) {
             unsigned &begin = context[0], &end = context[1];
             if (fault == "first-128") end = std::min(end, begin + 128);
             if (fault == "first-8000") end = std::min(end, begin + 8000);

@@ -72,6 +72,9 @@ extern "C" bool run(const char *name, Launch how, void **args) {
     KERNEL(load_layer)
     KERNEL(load_layer_runs)
 #endif
+#if defined(GROUP_MAX) && defined(WARPS)
+    KERNEL(attend_drafts)
+#endif
 #ifdef ATTEND
     if (strncmp(name, "attend", 6) == 0) return launch(how, ATTEND, args);
     KERNEL(merge)

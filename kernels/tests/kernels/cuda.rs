@@ -14,8 +14,8 @@ use std::path::PathBuf;
 use half::bf16;
 use libloading::Library;
 use millrace_kernels::cuda::{
-    CellShape, DeltaShape, THREADS, attend_grid, attention_kernel, can_attend, machine_code, open_library, ops_text, part_tokens,
-    parts, text,
+    CellShape, DeltaShape, THREADS, attend_grid, attention_kernel, can_attend, context_numbers, draft_kernel, machine_code,
+    open_library, ops_text, part_tokens, parts, text,
 };
 use millrace_simd::attention::DecodeShape;
 use millrace_simd::element::Element;
@@ -218,7 +218,24 @@ fn split_head(
 
 /// Attention of tokens with these contexts, all in one launch, `parts_of` long parts where one is given; compared with the naive one.
 fn check_attention(kernels: &Kernels, contexts: &[Range<usize>], part_of: Option<usize>, noise: &mut Noise) {
+    let runs = Vec::from_iter(contexts.iter().map(|context| (context.clone(), 1)));
+    check_runs(kernels, attention_kernel(&kernels.shape).unwrap(), &runs, part_of, noise);
+}
+
+/// Each run is the context of its last token, and the number of its tokens.
+fn check_runs(kernels: &Kernels, kernel: &str, runs: &[(Range<usize>, usize)], part_of: Option<usize>, noise: &mut Noise) {
     let shape = kernels.shape;
+    let (mut contexts, mut sequences, mut numbers, mut parts_max) = (Vec::new(), Vec::new(), Vec::new(), 0);
+    for (sequence, (last, tokens)) in runs.iter().enumerate() {
+        let (run, length) = (contexts.len()..contexts.len() + tokens, part_of.unwrap_or_else(|| part_tokens(last.len())));
+        for end in last.end + 1 - tokens..=last.end {
+            numbers.extend(context_numbers(last.start..end, length, run.clone()));
+            contexts.push(last.start..end);
+            sequences.push(sequence);
+        }
+        parts_max = parts_max.max(part_of.map_or_else(|| parts(last.len()), |of| last.len().div_ceil(of)));
+    }
+
     let longest = contexts.iter().map(|context| context.end).max().unwrap();
     let blocks = longest.div_ceil(shape.block_tokens);
     let mut cells = Cells::new(shape, 2, blocks * 2 + 5, noise);
@@ -227,12 +244,9 @@ fn check_attention(kernels: &Kernels, contexts: &[Range<usize>], part_of: Option
         Some(codes) => (codes[shape.cell_bytes() / 2..].as_ptr(), cells.slot_bytes() / 2),
         None => (cells.layer(1), cells.slot_bytes()),
     };
-    let tables: Vec<u32> = (0..contexts.len()).flat_map(|i| table(blocks, cells.slots, i)).collect();
+    let tables: Vec<u32> = sequences.iter().flat_map(|sequence| table(blocks, cells.slots, *sequence)).collect();
     let width = shape.heads * shape.head_dim;
     let queries = random(shape.element, contexts.len() * width, noise);
-    let length = |context: &Range<usize>| part_of.unwrap_or_else(|| part_tokens(context.len()));
-    let numbers: Vec<u32> = contexts.iter().flat_map(|c| [c.start as u32, c.end as u32, length(c) as u32]).collect();
-    let parts_max = contexts.iter().map(|c| part_of.map_or_else(|| parts(c.len()), |of| c.len().div_ceil(of))).max().unwrap();
     let mut bits: Vec<Vec<u8>> = Vec::new();
     for backwards in [false, true] {
         // What no block writes is not read either.
@@ -242,11 +256,7 @@ fn check_attention(kernels: &Kernels, contexts: &[Range<usize>], part_of: Option
         let table_len = blocks as u32;
         let (from, seen, parts, to) = (queries.as_ptr(), numbers.as_ptr(), left.as_mut_ptr(), out.as_mut_ptr());
         let table = tables.as_ptr();
-        kernels.run(
-            attention_kernel(&shape).unwrap(),
-            how,
-            &[&from, &layer, &slot_bytes, &table, &table_len, &seen, &shape.scale, &0f32, &parts],
-        );
+        kernels.run(kernel, how, &[&from, &layer, &slot_bytes, &table, &table_len, &seen, &shape.scale, &0f32, &parts]);
         let how = launch([shape.heads, contexts.len(), 1], backwards);
         kernels.run("merge", how, &[&parts, &(parts_max as u32), &seen, &std::ptr::null::<f32>(), &to]);
         bits.push(out);
@@ -333,7 +343,10 @@ mod slow {
                 let code = machine_code(&text(&shape).unwrap(), capability);
                 let code = code.unwrap_or_else(|error| panic!("{shape:?} for {capability:?}: {error}"));
                 assert!(code.starts_with(b"\x7fELF"), "{shape:?} for {capability:?}");
-                for name in ["scatter", "split", "gather", "spill", "merge", attention_kernel(&shape).unwrap()] {
+                for name in ["scatter", "split", "gather", "spill", "merge", attention_kernel(&shape).unwrap()]
+                    .into_iter()
+                    .chain(draft_kernel(&shape))
+                {
                     assert!(has_kernel(&code, name), "{name} of {shape:?} for {capability:?}");
                 }
             }
@@ -417,6 +430,19 @@ mod slow {
             let kernels = Kernels::with_cells(DecodeShape { latent: Some(rank), ..shape(heads, 1, dim, 16, element) }, is_fp8);
             check_attention(&kernels, &[0..1, 0..17, 0..150], None, &mut noise);
             check_attention(&kernels, &[0..61, 0..30], Some(30), &mut noise);
+        }
+    }
+
+    #[test]
+    fn drafts_attend_together_as_they_would_alone() {
+        let mut noise = Noise(7);
+        let grouped = [(8, 2, 128), (7, 1, 80), (2, 2, 16), (3, 1, 256)]
+            .map(|(heads, kv_heads, dim)| shape(heads, kv_heads, dim, 16, Element::Bf16));
+        let latent = DecodeShape { latent: Some(512), ..shape(9, 1, 576, 16, Element::Bf16) };
+        for (shape, is_fp8) in grouped.into_iter().chain([latent]).map(|shape| (shape, false)).chain([(grouped[0], true)]) {
+            // A token alone, a run whose last tokens begin a part and a block, and one with more rows than a block of threads takes.
+            let runs = [(0..9, 1), (3..66, 4), (0..45, 23), (0..2, 2)];
+            check_runs(&Kernels::with_cells(shape, is_fp8), "attend_drafts", &runs, Some(61), &mut noise);
         }
     }
 

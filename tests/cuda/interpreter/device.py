@@ -51,6 +51,7 @@ def interpreter() -> ctypes.CDLL:
     library.ptx_module.restype = ctypes.c_void_p
     library.ptx_launch.restype = ctypes.c_char_p
     library.ptx_instructions.restype = ctypes.c_ulonglong
+    library.ptx_loaded_bytes.restype = ctypes.c_ulonglong
     return library
 
 
@@ -123,6 +124,10 @@ class Device:
         if report:
             raise KernelFault(report.decode())
         return int(interpreter().ptx_instructions())
+
+    def loaded_bytes(self, region: Array) -> int:
+        """What the last launch loaded of an array. Only runs of PTX count it."""
+        return int(interpreter().ptx_loaded_bytes(ctypes.c_void_p(region.ctypes.data)))
 
 
 class KernelTest(unittest.TestCase):

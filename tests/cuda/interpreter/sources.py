@@ -58,10 +58,9 @@ def copies(shape: Heads) -> str:
 
 
 def paged_attention(shape: Heads) -> str:
-    if not shape.latent:
-        return cells(shape) + "#define ATTEND attend\n" + read("paged_attention.cu")
-    numbers = macros(WARPS=THREADS // 32, ELEMENT_BYTES=2, ALIGNED=1)
-    return cells(shape) + numbers + read("paged_attention.cu", "tiles.cuh", "latent_attention.cu")
+    numbers = "" if shape.latent else "#define ATTEND attend\n"
+    numbers += macros(WARPS=THREADS // 32, ELEMENT_BYTES=2, ALIGNED=1)
+    return cells(shape) + numbers + read("paged_attention.cu", "tiles.cuh", "tiled_attention.cu")
 
 
 def ops() -> str:

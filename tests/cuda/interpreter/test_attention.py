@@ -3,54 +3,63 @@
 import numpy as np
 import sources
 from arrays import BF16_ERROR, assert_close, attended, ceil, real, rms_norm, rotated
-from device import U64, KernelTest
+from device import U64, Device, KernelTest
 from sources import Heads
 
-PART_TOKENS = 128
 SCALE = 0.2
-# The first position and the end of what each token sees.
-CONTEXTS = ((0, 1), (0, 129), (37, 290))
+# For each sequence, the first position and the end of what its last token sees, and its tokens.
+SINGLES = ((0, 1, 1), (0, 129, 1), (37, 290, 1))
+# The last tokens of one run begin a part, and another has more rows than a block takes.
+DRAFTS = ((0, 1, 1), (0, 130, 4), (37, 290, 9), (0, 40, 31))
 
 
-def paged_attention(device, shape, cap=0.0, has_sinks=False, is_subnormal=False):
+def paged_attention(device, shape, cap=0.0, has_sinks=False, is_subnormal=False, runs=SINGLES, part_tokens=128):
+    """Returns the bytes of KV that were loaded."""
     heads, kv_heads, dim, latent, fp8, block = shape
-    tokens, width, sharing = len(CONTEXTS), latent or dim, heads // kv_heads
-    blocks = ceil(max(end for _, end in CONTEXTS), block)
-    tables = device.random.permutation(tokens * blocks).reshape(tokens, blocks)
+    tokens, width, sharing = sum(count for *_, count in runs), latent or dim, heads // kv_heads
+    blocks = ceil(max(end for _, end, _ in runs), block)
+    run_tables = device.random.permutation(len(runs) * blocks).reshape(len(runs), blocks)
     queries = device.noise(tokens, heads, dim)
     sinks = device.floats(heads) if has_sinks else None
 
     # The pool has two layers. What no token sees is NaN.
     dtype = np.uint8 if fp8 else np.uint16
-    pool = np.full((tables.size, 2, shape.parts(), kv_heads, block, dim), np.iinfo(dtype).max, dtype)
-    want = []
-    for table, query, (first, end) in zip(tables, real(queries), CONTEXTS):
+    pool = np.full((run_tables.size, 2, shape.parts(), kv_heads, block, dim), np.iinfo(dtype).max, dtype)
+    want, tables, contexts = [], [], []
+    for table, (first, end, count) in zip(run_tables, runs):
         positions = np.arange(first, end)
         kv = device.noise(end - first, shape.parts(), kv_heads, dim, fp8=fp8)
         if is_subnormal:
             kv &= 0x87
         pool[table[positions // block], 1, :, :, positions % block] = kv
-        for kv_head in range(kv_heads):
-            group = slice(kv_head * sharing, (kv_head + 1) * sharing)
-            scores = query[group] @ real(kv[:, 0, kv_head]).T * SCALE
-            scores = cap * np.tanh(scores / cap) if cap else scores
-            want.append(attended(scores, real(kv[:, -1, kv_head, :width]), sinks[group] if has_sinks else None))
 
-    pool = device.input(pool)
-    contexts = device.ints([(*context, PART_TOKENS) for context in CONTEXTS])
-    count = max(ceil(end - first, PART_TOKENS) for first, end in CONTEXTS)
+        run_first = len(contexts)
+        for own_end in range(end - count + 1, end + 1):
+            query, seen = real(queries[len(contexts)]), real(kv[: own_end - first])
+            contexts.append((first, own_end, part_tokens, run_first, count))
+            tables.append(table)
+            for kv_head in range(kv_heads):
+                group = slice(kv_head * sharing, (kv_head + 1) * sharing)
+                scores = query[group] @ seen[:, 0, kv_head].T * SCALE
+                scores = cap * np.tanh(scores / cap) if cap else scores
+                want.append(attended(scores, seen[:, -1, kv_head, :width], sinks[group] if has_sinks else None))
+
+    pool, contexts = device.input(pool), device.ints(contexts)
+    count = max(ceil(end - first, part_tokens) for first, end, _ in runs)
     parts = device.output((tokens, count, heads, width + 2), np.float32)
     out = device.output((tokens, heads, width), np.uint16)
 
     source = sources.paged_attention(shape)
+    kernel = "attend_drafts" if tokens > len(runs) else "attend_latent" if latent else "attend"
     grid = (kv_heads * ceil(sharing, shape.group_max()), count, tokens)
     cache = [pool[0, 1], U64(pool.strides[0]), device.ints(tables), blocks, contexts]
-    device.launch(
-        source, "attend_latent" if latent else "attend", grid, [device.input(queries), *cache, SCALE, cap, parts]
-    )
+    device.launch(source, kernel, grid, [device.input(queries), *cache, SCALE, cap, parts])
+    loaded_bytes = device.loaded_bytes(pool)
     device.launch(source, "merge", (heads, tokens), [parts, count, contexts, device.input(sinks), out])
+
     # Tensor cores take the weights in bf16 too.
-    assert_close(out, np.concatenate(want), 2 * BF16_ERROR if latent else BF16_ERROR)
+    assert_close(out, np.concatenate(want), BF16_ERROR if kernel == "attend" else 2 * BF16_ERROR)
+    return loaded_bytes
 
 
 def copies(device, shape, tokens=19):
@@ -99,6 +108,23 @@ class Attention(KernelTest):
 
     def test_mla_keeps_subnormal_fp8_numbers(self):
         self.check(paged_attention, Heads(16, 1, 576, 512, fp8=True), is_subnormal=True)
+
+    def test_drafts(self):
+        for shape in [(8, 2, 128), (7, 1, 128), (2, 2, 96), (2, 1, 256), (20, 1, 576, 512)]:
+            self.check(paged_attention, Heads(*shape), runs=DRAFTS)
+        self.check(paged_attention, Heads(8, 1, 128, fp8=True), runs=DRAFTS)
+        self.check(paged_attention, Heads(8, 1, 64), runs=DRAFTS, has_sinks=True, cap=5.0)
+
+    def test_eight_drafts_load_a_long_history_once(self):
+        # One KV head of Llama 70B, and one of eight ranks of DeepSeek-V3, whose block takes the heads of two tokens.
+        for shape, history, ratio_max in [(Heads(8, 1, 128), 30_000, 1.01), (Heads(16, 1, 576, 512), 1_000, 5.1)]:
+            with self.subTest(shape), Device(runs_machine_code=False) as device:
+                alone, with_drafts = (
+                    paged_attention(device, shape, runs=[(0, history + tokens, tokens)], part_tokens=512)
+                    for tokens in (1, 9)
+                )
+                self.assertGreaterEqual(alone, history * shape.parts() * shape.dim * 2)
+                self.assertLessEqual(with_drafts, ratio_max * alone)
 
     def test_copies(self):
         self.check(copies, Heads(32, 8, 128))

@@ -32,6 +32,8 @@ pub(crate) struct GraphSize {
     pub(crate) rows: usize,
     /// Positions that sparse attention computes for each; 0 for other models, whose kernels read the length.
     pub(crate) context: usize,
+    /// Whether attention is prepared for several tokens of one sequence.
+    pub(crate) has_drafts: bool,
 }
 
 /// The padded passes that could compute a rank's rows.

@@ -99,6 +99,11 @@ impl<'a> Row<'a> {
         self.attempt == before.attempt && self.start == before.end() && shares_blocks()
     }
 
+    /// Whether it and the row that it continues have one token each, as a draft token and the token before it do.
+    pub(crate) fn is_next_token_of(&self, before: &Row) -> bool {
+        self.tokens.len() == 1 && before.tokens.len() == 1 && self.follows(before)
+    }
+
     /// Whether a device may keep the states of the block whose tokens it computes up to `end`.
     pub(crate) fn keeps_state(&self, end: usize, block_tokens: usize) -> bool {
         self.defers_state && !end.is_multiple_of(block_tokens)

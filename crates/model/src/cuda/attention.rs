@@ -57,8 +57,9 @@ impl Attention {
             // A chunk of attention has a table of its own.
             let has_tables = !spec.attention.chunked || layer.window.is_none_or(|chunk| chunk.is_multiple_of(shape.block_tokens));
             let paged = match paged.filter(|paged| has_tables && paged.takes(&cells, has_sinks, settings.device)) {
-                Some(paged) if paged.takes_decodes(has_sinks) => Paged::Always,
-                Some(_) => Paged::Prompts,
+                Some(paged) if !paged.takes_decodes(has_sinks) => Paged::Prompts,
+                Some(paged) if !paged.suits_drafts() && own_kernels && pages => Paged::Decodes,
+                Some(_) => Paged::Always,
                 None => Paged::Never,
             };
             match all.views.iter_mut().find(|view| view.window == layer.window) {

@@ -9,14 +9,15 @@
 use std::ops::Range;
 
 use millrace_kernels::cuda::{
-    CONTEXT_NUMBERS, SEGMENT_NUMBERS, SPAN_NUMBERS, SampleRow, Staging, part_tokens, part_tokens_within, parts_limit,
+    CONTEXT_NUMBERS, SEGMENT_NUMBERS, SPAN_NUMBERS, SampleRow, Staging, context_numbers, part_tokens, parts_limit,
 };
 use tch::{Device, Kind, Tensor};
 
 use crate::ModelError;
 use crate::backend::{Row, recurrent};
 use crate::cuda::backend::DRAFT_ROWS_MAX;
-use crate::cuda::plan::{Batch, Ground, Plan, SingleTokens, Spans, Written};
+use crate::cuda::graphs::Size;
+use crate::cuda::plan::{Batch, Ground, Plan, SingleTokens, Spans, Written, run_contexts};
 use crate::cuda::pool::{Pool, SPARE_WINDOW};
 use crate::cuda::recurrent::{SequenceNumbers, Sequences};
 use crate::cuda::sample::SamplePlan;
@@ -80,6 +81,7 @@ struct Staged {
 struct StepShape {
     rows: Vec<RowShape>,
     sampling: Vec<[u32; SampleRow::WORDS]>,
+    has_drafts: bool,
 }
 
 #[derive(PartialEq)]
@@ -93,7 +95,7 @@ struct RowShape {
 }
 
 impl StepShape {
-    fn of(rows: &[Row]) -> Self {
+    fn of(rows: &[Row], has_drafts: bool) -> Self {
         let shape = |row: &Row| RowShape {
             position: row.start,
             rope_position: row.rope_position(row.start, 0).into(),
@@ -102,7 +104,7 @@ impl StepShape {
             defers_state: row.defers_state,
             is_draft: row.is_draft,
         };
-        Self { rows: rows.iter().map(shape).collect(), sampling: SamplePlan::words(rows) }
+        Self { rows: rows.iter().map(shape).collect(), sampling: SamplePlan::words(rows), has_drafts }
     }
 }
 
@@ -226,8 +228,14 @@ impl PlanBuffer {
 
     /// Starts to upload the plan of one-token `rows` that it [takes](Self::takes), with the device's slots. `None` if one launch cannot
     /// compute their recurrent layers.
-    pub(super) fn upload(&mut self, rows: &[Row], ground: Ground<'_>, pool: &Pool) -> Result<Option<PaddedPlan>, ModelError> {
-        let shape = StepShape::of(rows);
+    pub(super) fn upload(
+        &mut self,
+        rows: &[Row],
+        size: Size,
+        ground: Ground<'_>,
+        pool: &Pool,
+    ) -> Result<Option<PaddedPlan>, ModelError> {
+        let shape = StepShape::of(rows, size.has_drafts);
         let mut staged = match self.ahead.take().filter(|ahead| pool.continues_prepared() && ahead.shape == shape) {
             Some(ahead) => ahead,
             None => {
@@ -247,8 +255,8 @@ impl PlanBuffer {
     pub(super) fn prepare(&mut self, rows: &[Row], ground: Ground<'_>, pool: &Pool) -> Result<(), ModelError> {
         self.ahead = None;
         // A step puts the rows that do not sample in another order.
-        if self.takes(rows) && rows.iter().all(|row| row.sample.is_some() && !row.is_draft) {
-            let mut staged = self.lay_out(rows, StepShape::of(rows), ground, pool)?;
+        if self.takes(rows) && rows.iter().all(|row| row.sample.is_some() && !row.is_draft) && !has_drafts(rows) {
+            let mut staged = self.lay_out(rows, StepShape::of(rows, false), ground, pool)?;
             let has_blocks = rows.iter().all(|row| !(row.start as usize).is_multiple_of(self.block_tokens));
             staged.is_placed = has_blocks && self.place(&mut staged, rows, pool);
             self.ahead = Some(staged);
@@ -266,16 +274,16 @@ impl PlanBuffer {
         fill_longs(&mut numbers[at.rope_versions.clone()], shape.rows.iter().map(|row| row.long_rope.into()));
         fill(&mut numbers[at.sampling.clone()], shape.sampling.iter().flatten().map(|word| *word as i32));
         for ((section, (window, _)), parts_max) in at.contexts.iter().zip(&self.windows).zip(&parts_max) {
-            let contexts = rows.iter().map(|row| ground.model.context(row.start as usize, *window)).chain(std::iter::repeat(0..1));
-            let three = |context: Range<usize>| [context.start, context.end, part_tokens_within(context.len(), *parts_max)];
-            fill(&mut numbers[section.clone()], contexts.flat_map(three).map(|n| n as i32));
+            let contexts = run_contexts(&Vec::from_iter(rows), (ground.model, *window), *parts_max, shape.has_drafts);
+            let padding = (rows.len()..size).map(|index| context_numbers(0..1, part_tokens(1), index..index + 1));
+            fill(&mut numbers[section.clone()], contexts.into_iter().chain(padding).flatten());
         }
         let mut len =
             fill_tables(numbers, (at.tables.start, at.tables.start + size), (rows, size), (self.block_tokens, pool.spare_slot()));
         if let Some(rows) = pool.window_rows(rows) {
             len = fill_tables(numbers, (at.window_starts.start, len), (&rows, size), (self.block_tokens, SPARE_WINDOW));
         }
-        Ok(Staged { views: self.views(&at, &parts_max, pool)?, len, shape, at, is_placed: false })
+        Ok(Staged { views: self.views(&at, &parts_max, shape.has_drafts, pool)?, len, shape, at, is_placed: false })
     }
 
     /// Writes all that names the blocks of the new tokens. False if one launch cannot compute the recurrent layers.
@@ -327,13 +335,13 @@ impl PlanBuffer {
         self.windows.iter().map(|(_, longest)| longest.div_ceil(part_tokens(1)).clamp(1, parts_limit(size))).collect()
     }
 
-    fn views(&self, at: &Sections, parts_max: &[usize], pool: &Pool) -> Result<PaddedPlan, ModelError> {
+    fn views(&self, at: &Sections, parts_max: &[usize], has_drafts: bool, pool: &Pool) -> Result<PaddedPlan, ModelError> {
         let view = |section: &Range<usize>| self.device.f_narrow(0, section.start as i64, section.len() as i64);
         let longs = |section| view(section)?.f_view_dtype(Kind::Int64);
         let (mut batches, window_tables) = (Vec::new(), at.window_starts.start..at.tables.end);
         for (((window, _), contexts), &parts_max) in self.windows.iter().zip(&at.contexts).zip(parts_max) {
             let tables = view(if pool.slides(*window) { &window_tables } else { &at.tables })?;
-            let singles = SingleTokens { index: None, tables, contexts: view(contexts)?, parts_max };
+            let singles = SingleTokens { index: None, tables, contexts: view(contexts)?, has_drafts, parts_max };
             batches.push((*window, Batch { chunks: Vec::new(), singles: Some(singles), paged: None }));
         }
         let spans = Spans { written: Vec::new(), numbers: view(&at.spans)? };
@@ -348,6 +356,11 @@ impl PlanBuffer {
             sampling: view(&at.sampling)?,
         })
     }
+}
+
+/// Whether a sequence has several of these rows.
+pub(super) fn has_drafts(rows: &[Row]) -> bool {
+    rows.array_windows().any(|[row, next]| next.is_next_token_of(row))
 }
 
 fn fill<T>(section: &mut [T], numbers: impl Iterator<Item = T>) {

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use millrace_checkpoint::spec::AttentionShape;
-use millrace_kernels::cuda::{part_tokens_within, parts_limit};
+use millrace_kernels::cuda::{CONTEXT_NUMBERS, context_numbers, part_tokens_within, parts_limit};
 use millrace_types::layout::KvLayout;
 use tch::{Device, Tensor};
 
@@ -101,8 +101,10 @@ pub(super) struct SingleTokens {
     pub(super) index: Option<Tensor>,
     /// Slots of each, `[rows, blocks]`. A padded step's are flat: the index of each row's first slot, then the slots.
     pub(super) tables: Tensor,
-    /// First position, end, positions of a part.
+    /// The [`context_numbers`] of each.
     pub(super) contexts: Tensor,
+    /// Whether several of them may be one run.
+    pub(super) has_drafts: bool,
     /// Parts of the longest context.
     pub(super) parts_max: usize,
 }
@@ -281,16 +283,38 @@ impl SingleTokens {
             own.chain(std::iter::repeat(0)).take(longest).collect::<Vec<_>>()
         };
         let tables: Vec<i32> = rows.iter().zip(&contexts).flat_map(slots).collect();
-        let part = |context: &Range<usize>| part_tokens_within(context.len(), parts_limit(rows.len()));
-        let numbers = contexts.iter().flat_map(|context| [context.start, context.end, part(context)]);
         let index: Vec<i64> = rows.iter().map(|(_, first)| *first).collect();
+
+        let rows = Vec::from_iter(rows.iter().map(|(row, _)| *row));
+        let numbers = run_contexts(&rows, (ground.model, window), parts_limit(rows.len()), true);
+        let parts = numbers.iter().map(|[first, end, part_tokens, ..]| ((end - first) as usize).div_ceil(*part_tokens as usize));
         Ok(Self {
             index: if index.len() as i64 == tokens { None } else { Some(whole(&index, ground.device)?) },
             tables: small(&tables, ground.device)?.f_reshape([rows.len() as i64, longest as i64])?,
-            contexts: small(&numbers.map(|n| n as i32).collect::<Vec<_>>(), ground.device)?.f_reshape([rows.len() as i64, 3])?,
-            parts_max: contexts.iter().map(|context| context.len().div_ceil(part(context))).max().unwrap_or(0),
+            contexts: small(numbers.as_flattened(), ground.device)?.f_reshape([-1, CONTEXT_NUMBERS as i64])?,
+            has_drafts: numbers.iter().any(|[.., run_tokens]| *run_tokens > 1),
+            parts_max: parts.max().unwrap_or(0),
         })
     }
+}
+
+/// What each of these one-token rows sees in layers with a `window`, in at most so many parts.
+///
+/// With `joins_drafts`, a token and its drafts are one run, which loads its KV once. A window that slides parts them, but is short.
+pub(super) fn run_contexts(
+    rows: &[&Row],
+    (model, window): (AttentionShape, Option<usize>),
+    parts_max: usize,
+    joins_drafts: bool,
+) -> Vec<[i32; CONTEXT_NUMBERS]> {
+    let context = |row: &Row| model.context(row.start as usize, window);
+    let mut numbers = Vec::with_capacity(rows.len());
+    for run in rows.chunk_by(|row, next| joins_drafts && next.is_next_token_of(row) && context(row).start == context(next).start) {
+        let part_tokens = part_tokens_within(context(run[run.len() - 1]).len(), parts_max);
+        let tokens = numbers.len()..numbers.len() + run.len();
+        numbers.extend(run.iter().map(|row| context_numbers(context(row), part_tokens, tokens.clone())));
+    }
+    numbers
 }
 
 /// Whether each token at `positions` sees each position from `from` on.
@@ -351,6 +375,20 @@ mod tests {
         assert_eq!(runs(&row(0, 1)), [(7, 0, 1)]);
         assert_eq!(runs(&row(14, 20)), [(7, 14, 2), (3, 0, 16), (9, 0, 2)]);
         assert_eq!(runs(&row(16, 16)), [(3, 0, 16)]);
+    }
+
+    #[test]
+    fn a_token_and_its_drafts_are_one_run_until_a_window_slides() {
+        let model = millrace_checkpoint::Checkpoint::open(&crate::cuda::mocks::tiny("tiny-mistral")).unwrap().spec().attention;
+        let (own, other) = ([Slot(1), Slot(2)], [Slot(3), Slot(4)]);
+        let rows = [(14, &own), (15, &own), (16, &own), (17, &other)].map(|(start, table)| Row::of(&[1], start, table));
+        let runs = |window, joins_drafts| {
+            let numbers = run_contexts(&rows.each_ref(), (model, window), 64, joins_drafts);
+            Vec::from_iter(numbers.iter().map(|[.., first, tokens]| (*first, *tokens)))
+        };
+        assert_eq!(runs(None, true), [(0, 3), (0, 3), (0, 3), (3, 1)]);
+        assert_eq!(runs(Some(16), true), [(0, 2), (0, 2), (2, 1), (3, 1)]);
+        assert_eq!(runs(None, false), [(0, 1), (1, 1), (2, 1), (3, 1)]);
     }
 
     #[test]

@@ -361,6 +361,7 @@ impl Pool {
                     tables: on_device(&singles.tables),
                     table_len: singles.tables.size().get(1).map_or(0, |len| *len as usize),
                     contexts: on_device(&singles.contexts),
+                    has_drafts: singles.has_drafts,
                     parts_max: singles.parts_max,
                     parts: on_device(&parts),
                     out: on_device(&out),

@@ -29,26 +29,28 @@ pub(crate) enum Turn {
 }
 
 impl Vote {
-    pub(super) const WORDS: usize = 11;
+    pub(super) const WORDS: usize = 12;
 
     pub(super) fn load_of(rows: &[Row]) -> RoundLoad {
         rows.iter().fold(RoundLoad::default(), |load, row| load.with_row(row.start.into(), row.end().into()))
     }
 
     pub(super) fn words(&self) -> [i64; Self::WORDS] {
-        let graph = self.graph.map_or([0; 4], |own| [own.least.rows, own.least.context, own.rows_max, own.exchange_tokens_max]);
+        let graph = self.graph.map_or([0; 5], |GraphOffer { least, rows_max, exchange_tokens_max }| {
+            [least.rows, least.context, least.has_drafts.into(), rows_max, exchange_tokens_max]
+        });
         let sizes = [self.tokens, self.is_head.into(), self.exchange_tokens_max].into_iter().chain(graph).map(|size| size as u64);
         let mut all = sizes.chain([self.load.sequences, self.load.context_tokens, self.load.prompt_tokens, self.load.pairs]);
         std::array::from_fn(|_| all.next().unwrap_or(0) as i64)
     }
 
     pub(super) fn of_words(words: &[i64; Self::WORDS]) -> Self {
-        let [tokens, is_head, exchange_tokens_max, rows, context, rows_max, captured_max, counts @ ..] =
+        let [tokens, is_head, exchange_tokens_max, rows, context, has_drafts, rows_max, captured_max, counts @ ..] =
             words.map(|word| word as usize);
         let mut load = RoundLoad::default();
         [load.sequences, load.context_tokens, load.prompt_tokens, load.pairs] = counts.map(|count| count as u64);
-        let graph =
-            (rows > 0).then_some(GraphOffer { least: GraphSize { rows, context }, rows_max, exchange_tokens_max: captured_max });
+        let least = GraphSize { rows, context, has_drafts: has_drafts > 0 };
+        let graph = (rows > 0).then_some(GraphOffer { least, rows_max, exchange_tokens_max: captured_max });
         Self { tokens, is_head: is_head > 0, exchange_tokens_max, graph, load }
     }
 }
@@ -76,7 +78,11 @@ impl Turn {
 /// NCCL needs all ranks to launch, capture or replay a collective alike, so all run one graph or none does.
 fn common_graph(votes: &[Vote]) -> Option<GraphOffer> {
     let both = |a: GraphOffer, b: GraphOffer| GraphOffer {
-        least: GraphSize { rows: a.least.rows.max(b.least.rows), context: a.least.context.max(b.least.context) },
+        least: GraphSize {
+            rows: a.least.rows.max(b.least.rows),
+            context: a.least.context.max(b.least.context),
+            has_drafts: a.least.has_drafts || b.least.has_drafts,
+        },
         rows_max: a.rows_max.min(b.rows_max),
         exchange_tokens_max: a.exchange_tokens_max.min(b.exchange_tokens_max),
     };
@@ -89,8 +95,11 @@ mod tests {
     use super::*;
 
     fn vote(tokens: usize, graph: Option<(usize, usize)>) -> Vote {
-        let offer =
-            |(rows, rows_max)| GraphOffer { least: GraphSize { rows, context: 0 }, rows_max, exchange_tokens_max: usize::MAX };
+        let offer = |(rows, rows_max)| GraphOffer {
+            least: GraphSize { rows, context: 0, has_drafts: rows == 72 },
+            rows_max,
+            exchange_tokens_max: usize::MAX,
+        };
         let load = RoundLoad::default().with_row(3, 4).with_row(0, 9);
         let vote = Vote { tokens, is_head: false, exchange_tokens_max: 2048, graph: graph.map(offer), load };
         assert_eq!(Vote::of_words(&vote.words()), vote);
@@ -98,7 +107,11 @@ mod tests {
     }
 
     fn round(tokens: [u32; 2], rows: Option<usize>) -> Round {
-        Round { tokens: tokens.into(), exchange_tokens_max: 2048, graph: rows.map(|rows| GraphSize { rows, context: 0 }) }
+        Round {
+            tokens: tokens.into(),
+            exchange_tokens_max: 2048,
+            graph: rows.map(|rows| GraphSize { rows, context: 0, has_drafts: rows == 72 }),
+        }
     }
 
     #[test]

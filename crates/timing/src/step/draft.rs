@@ -11,7 +11,7 @@ pub struct DraftHead {
 }
 
 impl Work {
-    /// Adds a draft token of a sequence that decodes in this step. It shares that sequence's read of the KV, as in vLLM.
+    /// Adds a draft token of a sequence that decodes in this step. It shares that sequence's read of the KV.
     pub fn verify(&mut self, shape: &Shape, context: f64) {
         self.prompt_flops += shape.windows.iter().map(|reads| reads.pair_flops * context.min(reads.window)).sum::<f64>();
         self.draft_pairs += context;

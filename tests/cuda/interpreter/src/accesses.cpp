@@ -17,6 +17,7 @@ template <class T> void load(Warp &warp, const Instruction &in, u32 lanes) {
     FOR_LANES(lanes) {
         Place place = locate(warp, in, lane, in.space, addresses[lane] + in.offsets[0], count * sizeof(T), false);
         for (int i = 0; i < count; i++) values[i][lane] = extended(((T *)place.bytes)[i], in.type);
+        if (is_checked && place.is_global) launch.loaded_bytes[launch.region.start] += count * sizeof(T);
         for (int i = 0; is_checked && i < count; i++) {
             known[i] |= u32(note_access(warp, in, lane, place, sizeof(T), nullptr, false)) << lane;
             place.advance(sizeof(T));

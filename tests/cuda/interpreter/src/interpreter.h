@@ -31,6 +31,9 @@ const char *ptx_launch(void *module, const char *kernel, const unsigned sides[6]
 // The warp instructions of the last launch.
 unsigned long long ptx_instructions();
 
+// The bytes that the last launch loaded from a region, if it checked for hazards. No cache is modelled.
+unsigned long long ptx_loaded_bytes(void *start);
+
 // Kernels may use only the memory of regions.
 void ptx_add_region(void *start, size_t bytes, int kind);
 void ptx_remove_region(void *start);

@@ -2,6 +2,7 @@
 
 #pragma once
 
+#include <map>
 #include <set>
 
 #include "program.h"
@@ -38,6 +39,8 @@ struct Launch {
     const Kernel *kernel;
     u32 sides[6], flags, start_time;
     u64 instructions;
+    // The bytes that each region has given to loads, by its start.
+    std::map<u64, u64> loaded_bytes;
     // The region of the last access, which most accesses share.
     Region region;
     // The hazards in `report`, by instruction and kind.

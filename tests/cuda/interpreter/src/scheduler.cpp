@@ -239,3 +239,5 @@ const char *ptx_launch(void *module, const char *kernel, const unsigned sides[6]
 }
 
 unsigned long long ptx_instructions() { return launch.instructions; }
+
+unsigned long long ptx_loaded_bytes(void *start) { return launch.loaded_bytes[u64(start)]; }

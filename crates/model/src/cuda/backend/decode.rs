@@ -13,7 +13,7 @@ use crate::backend::exchange::GraphOffer;
 use crate::backend::weights::{Model, Moe};
 use crate::backend::{GraphMode, Row, recurrent};
 use crate::cuda::graphs::{Graphs, Padded, Size, copied, is_replayable};
-use crate::cuda::padded::{PaddedPlan, PlanBuffer, padded_rows};
+use crate::cuda::padded::{PaddedPlan, PlanBuffer, has_drafts, padded_rows};
 use crate::cuda::pool::Pool;
 use crate::cuda::sample::SamplePlan;
 use crate::cuda::sparse::SparseKernels;
@@ -34,7 +34,7 @@ impl Cuda {
             return Ok(None);
         };
         rows.sort_by_key(|row| row.sample.is_none());
-        let uploaded = self.with_buffer(|this, buffer| buffer.upload(rows, this.ground(), &this.pool))?;
+        let uploaded = self.with_buffer(|this, buffer| buffer.upload(rows, size, this.ground(), &this.pool))?;
         let Some(PaddedPlan { plan, rope, sequences, sampling }) = uploaded else {
             assert!(!self.is_data_parallel, "the other data-parallel ranks run the graph that this one has offered");
             return Ok(None);
@@ -85,7 +85,7 @@ impl Cuda {
             Some(positions) if self.sparse.as_ref().is_some_and(SparseKernels::reads_lengths) => positions,
             Some(positions) => Sequences::graph_context(rows, size, positions)?,
         };
-        Some(Size { rows: size, context })
+        Some(Size { rows: size, context, has_drafts: has_drafts(rows) })
     }
 
     /// See [`crate::backend::Backend::replay`].

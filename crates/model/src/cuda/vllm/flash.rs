@@ -112,6 +112,12 @@ impl PagedFlash {
         !has_sinks || matches!(self, Self::Three(_))
     }
 
+    /// Whether it suits a step of a few tokens for each sequence. FlashAttention 2 would not split their contexts, and would load
+    /// the KV once for each query head.
+    pub(in crate::cuda) const fn suits_drafts(&self) -> bool {
+        matches!(self, Self::Three(_))
+    }
+
     /// `[tokens, heads, value_dim]`.
     pub(in crate::cuda) fn attend(&self, call: &PagedCall<'_>) -> Result<Tensor, ModelError> {
         let PagedRows { starts, contexts, tables, longest: [tokens_max, context_max], window } = call.rows;

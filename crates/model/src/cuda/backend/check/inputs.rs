@@ -1,5 +1,6 @@
 //! The random numbers and the steps of the check. They are the same for every dtype and block size.
 
+use std::iter::once;
 use std::ops::Range;
 
 use millrace_types::engine::StepRow;
@@ -30,6 +31,8 @@ const SHORT_POSITIONS: usize = 170;
 /// A fifth sequence ends here, a little past a power of two.
 pub(super) const LONG_POSITIONS: usize = 8200;
 const LONG_CHUNK_TOKENS: usize = 24;
+/// A token and its drafts, with which that sequence ends.
+const DRAFT_ROWS: usize = 3;
 
 /// Quarters from -7/4 to 7/4. They are exact in bf16 and in FP8, also after scaling by their largest, so that rounding an input adds
 /// no error.
@@ -78,11 +81,17 @@ impl Step {
     /// The end of a long sequence, whose history is never computed.
     pub(super) fn long(positions: usize) -> Vec<Self> {
         let end = positions.min(LONG_POSITIONS);
-        let steps = [("prefill", (end - 1).saturating_sub(LONG_CHUNK_TOKENS)..end - 1), ("decode", end - 1..end)];
-        steps
-            .into_iter()
-            .filter_map(|(name, new)| Self::new(format!("{name} at {end} positions"), [(SHORT_SEQUENCES, new)]))
-            .collect()
+        let decode = (end - 1).saturating_sub(DRAFT_ROWS);
+        let steps = [
+            ("prefill", Vec::from_iter(once(decode.saturating_sub(LONG_CHUNK_TOKENS)..decode))),
+            ("decode", Vec::from_iter(once(decode..decode + 1))),
+            ("decode with drafts", (decode + 1..end).map(|at| at..at + 1).collect()),
+        ];
+
+        let step = |(name, rows): (&str, Vec<Range<usize>>)| {
+            Self::new(format!("{name} at {end} positions"), rows.into_iter().map(|new| (SHORT_SEQUENCES, new)))
+        };
+        steps.into_iter().filter_map(step).collect()
     }
 
     /// A prompt of up to two blocks, and a decode step within its last block. Neither reads a block that the device lacks.
