@@ -202,7 +202,7 @@ pub(crate) trait Backend: Send + Sized + 'static {
     /// The thread pool, which also samples.
     fn team(&self) -> &Team;
 
-    /// Most rows that a pass with drafts may have.
+    /// The rows that a pass with drafts may have in any case; 0 without drafts. A node with larger steps allows more.
     fn draft_rows_max(&self) -> usize;
 
     /// The state of the device's KV pool, with those of `prefetches` that have ended. `None` if it computes in host memory.

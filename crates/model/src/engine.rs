@@ -262,7 +262,7 @@ impl ModelEngine {
 
     /// Lets a step with drafts have so many rows. Recurrent layers keep draft tokens' inputs in a buffer that does not grow.
     pub(crate) fn allow_draft_rows(&mut self, rows: usize) {
-        if !self.is_recurrent {
+        if !self.is_recurrent && self.speculation.rows_max > 0 {
             self.speculation.rows_max = self.speculation.rows_max.max(rows);
         }
     }

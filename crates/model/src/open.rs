@@ -161,7 +161,7 @@ impl Request<'_> {
                 let declared = self.lora.declared(&checkpoint, &sizing::rank_specs(&self, &checkpoint)?[0])?;
                 let (mut engine, draft_model) = self.load(&checkpoint, device, head, plan.as_ref())?;
                 engine.speculate(speculative, draft_model);
-                if let Some((.., steps)) = self.placement.sizing.filter(|_| speculative.policy.is_fixed && self.has_device_pool()) {
+                if let Some((.., steps)) = self.placement.sizing {
                     engine.allow_draft_rows(steps.rows);
                 }
                 engine.schedules_async = schedules_async;

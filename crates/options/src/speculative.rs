@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 use crate::{DRAFT_TOKENS_MAX, EngineFlags};
 
 /// The default of `--speculative-tokens`.
-pub(crate) const DRAFT_TOKENS: u8 = 15;
+pub(crate) const DRAFT_TOKENS: u8 = DRAFT_TOKENS_MAX as u8;
 /// vLLM's default of `prompt_lookup_min` and `prompt_lookup_max`.
 const NGRAM_TOKENS: usize = 5;
 const KEYS: [&str; 6] = ["method", "model", "revision", "num_speculative_tokens", "prompt_lookup_min", "prompt_lookup_max"];
@@ -153,8 +153,8 @@ mod tests {
     #[test]
     fn each_method_is_read_and_printed_again() {
         for (json, method, model, tokens, is_fixed) in [
-            ("{}", Auto, None, 15, false),
-            (r#"{"method":"mtp"}"#, Mtp, None, 15, false),
+            ("{}", Auto, None, 63, false),
+            (r#"{"method":"mtp"}"#, Mtp, None, 63, false),
             (r#"{"method":"qwen3_next_mtp","num_speculative_tokens":2,"model":null}"#, Mtp, None, 2, true),
             (r#"{"method":"eagle3","model":"o/e","revision":"v2","num_speculative_tokens":"3"}"#, Eagle3, Some("o/e@v2"), 3, true),
             (r#"{"model":"o/small","num_speculative_tokens":4}"#, DraftModel, Some("o/small"), 4, true),
@@ -202,7 +202,7 @@ mod tests {
             (config.method, config.tokens_max, config.policy.is_fixed)
         };
         let fixed = r#"--speculative-config={"method":"mtp","num_speculative_tokens":2}"#;
-        assert_eq!((merged(&[]), merged(&[fixed])), ((Auto, 15, false), (Mtp, 2, true)));
+        assert_eq!((merged(&[]), merged(&[fixed])), ((Auto, 63, false), (Mtp, 2, true)));
         assert_eq!(merged(&[fixed, "--speculative-tokens=0"]).1, 0);
         assert_eq!(merged(&[r#"--speculative-config={"method":"mtp"}"#, "--speculative-tokens=3"]), (Mtp, 3, false));
         assert_eq!(merged(&[fixed, "--draft-model=d"]), (DraftModel, 2, false));

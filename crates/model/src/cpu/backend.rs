@@ -41,6 +41,7 @@ pub(crate) struct Cpu {
     is_recurrent: bool,
     /// `[tokens, width]` for each recurrent layer, after those for its histories.
     drafts: DraftInputs<Vec<Vec<f32>>>,
+    draft_rows_max: usize,
     attention: Kinds,
     /// Of the cached entries.
     element: Element,
@@ -94,6 +95,7 @@ impl Cpu {
             block_tokens: layout.block_tokens.into(),
             is_recurrent: recurrent::is_recurrent(spec),
             drafts: DraftInputs::new(spec, layout.block_tokens.into()),
+            draft_rows_max: millrace_types::speculate::DRAFT_POSITIONS_MAX + 1,
             attention: Kinds::new(spec, (layout, &shard), dtype, compute),
             element: host_element(layout),
             multiplier: Multiplier::new(compute, dtype),
@@ -122,7 +124,7 @@ impl Cpu {
         if model.sparse.is_some() {
             // Its many small operators would each wake LibTorch's threads, and their bits depend on the batch.
             tch::set_num_threads(1);
-            self.multiplier.same_bits_rows = 0;
+            self.draft_rows_max = 0;
             return if loader.compute.batch_invariant { Err(ModelError::SparseNotInvariant) } else { Ok(()) };
         }
         let (Self { multiplier, attention, slab, .. }, weight_bytes) = (self, model.decode_bytes());
@@ -407,7 +409,7 @@ impl Backend for Cpu {
     }
 
     fn draft_rows_max(&self) -> usize {
-        self.multiplier.same_bits_rows
+        self.draft_rows_max
     }
 }
 

@@ -75,8 +75,6 @@ pub(crate) struct Multiplier {
     unfused: Vec<f32>,
     precision: Precision,
     kind: Kind,
-    /// Up to this many rows, each has the bits that it has alone.
-    pub(crate) same_bits_rows: usize,
 }
 
 impl Multiplier {
@@ -85,14 +83,7 @@ impl Multiplier {
         let bytes_rows_max = if isa == Isa::Amx && !compute.batch_invariant { AMX_BYTES_ROWS_MAX } else { usize::MAX };
         let precision = Precision { exact: dtype == Dtype::F32, bytes_rows_max };
         let products = Products::new(compute.threads.max(1), isa, precision);
-        Self {
-            products,
-            lora: Lora::new(dtype),
-            unfused: Vec::new(),
-            precision,
-            kind: tensors::kind(dtype),
-            same_bits_rows: AMX_BYTES_ROWS_MAX,
-        }
+        Self { products, lora: Lora::new(dtype), unfused: Vec::new(), precision, kind: tensors::kind(dtype) }
     }
 
     /// Decides who multiplies in the layers, which are alike, and in the head, and makes LibTorch's copies of the weights. Gives whether it made any.
@@ -136,7 +127,6 @@ impl Multiplier {
         let any = !copied.is_empty();
         for (linear, choice) in copied {
             linear.torch = Some((loader.torch(&linear.weights)?, *choice));
-            self.same_bits_rows = (1..=self.same_bits_rows).take_while(|rows| !choice.libtorch(*rows)).count();
         }
         Ok(any)
     }

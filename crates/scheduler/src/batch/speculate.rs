@@ -10,6 +10,9 @@ use super::sequence::{Phase, Sequence};
 use super::{Batch, Flight, Rank};
 use crate::speculate::{Budget, HeadRates, StepCost};
 
+/// The draft tokens of a step whose prompts may already have all its tokens. An engine has memory for so many more.
+const BESIDE_PROMPT_ROWS_MAX: usize = 64;
+
 /// What a batch keeps for speculation.
 #[derive(Debug, Default)]
 pub(super) struct Speculator {
@@ -44,16 +47,13 @@ impl Batch {
         }
         let decodes = |row: &Flight| row.tokens == 1 && row.sample && self.sequences[&row.rank].may_draft();
         let only_decodes = flight.iter().all(decodes);
-        // Deadlines count on a head's tokens in every step, also in those that compute a prompt.
-        if !only_decodes && !limits.head {
-            return (rows, None);
-        }
+        let spare_rows = if only_decodes { spare_rows } else { spare_rows.min(BESIDE_PROMPT_ROWS_MAX) };
         let mut decoding: Vec<&mut Flight> = flight.iter_mut().filter(|row| decodes(row)).collect();
         self.choose_drafts(&mut decoding, spare_rows);
         if limits.head {
             // A head needs no catching up, so a prompt's first decode step can have a draft.
             self.ask_head(flight.iter_mut().filter(|row| row.sample).collect(), spare_rows);
-        } else if limits.draft_model && decoding.len() <= DRAFT_MODEL_SEQUENCES_MAX {
+        } else if limits.draft_model && only_decodes && decoding.len() <= DRAFT_MODEL_SEQUENCES_MAX {
             let counts = self.model_draft_lengths(&decoding, spare_rows);
             decoding.into_iter().zip(counts).for_each(|(row, count)| row.wanted_draft = count);
         }
@@ -147,14 +147,15 @@ impl Batch {
         draft
     }
 
-    /// A draft that ends before the answer or the context would.
+    /// A draft that ends before the answer or the context would, and where no price would make its tokens pay.
     fn propose(&mut self, rank: Rank) -> Vec<(TokenId, f32)> {
         let (limits, context_max) = (self.speculator.limits, self.config.context_max as usize);
         let sequence = self.sequence(rank);
         let answer_left = sequence.sampling.max_new.saturating_sub(sequence.answered() + 1) as usize;
         let most = limits.tokens_max.min(answer_left).min(context_max.saturating_sub(sequence.tokens.len()));
         let draft = sequence.drafts.propose(&sequence.tokens, most, &limits);
-        draft.into_iter().take_while(|(token, _)| !sequence.sampling.is_end(*token)).collect()
+        let may_pay = |chance: f32| limits.policy.is_fixed || chance > Budget::MARGIN;
+        draft.into_iter().take_while(|(token, chance)| !sequence.sampling.is_end(*token) && may_pay(*chance)).collect()
     }
 
     /// Extends a sequence's table for `count` draft tokens, with blocks that nobody else needs. Returns how many tokens fit.

@@ -13,8 +13,6 @@ const FIRST_PRICE: f32 = 0.15;
 const WEIGHT: f32 = 0.2;
 /// What a price keeps with each step without drafts. One that noise has raised is thus measured again.
 const DECAY: f32 = 0.995;
-/// A draft token must beat its price by this much.
-const MARGIN: f32 = 0.05;
 /// Steps for which the time of a step without drafts is trusted. Then another such step is made.
 const BASELINE_STEPS: u32 = 64;
 
@@ -40,6 +38,9 @@ pub(crate) struct Budget {
 }
 
 impl Budget {
+    /// A draft token must beat its price by this much.
+    pub const MARGIN: f32 = 0.05;
+
     /// Shares `rows` extra rows among sequences, whose draft tokens have these falling chances. Returns how many each gets.
     pub fn share(&self, chances: &[Vec<f32>], rows: usize) -> Vec<usize> {
         let (price, mut counts) = (self.price(chances.len()), vec![0; chances.len()]);
@@ -48,7 +49,7 @@ impl Budget {
         for _ in 0..if self.steps_since_baseline < BASELINE_STEPS { rows } else { 0 } {
             let next = chances.iter().zip(&mut counts).filter_map(|(chances, count)| Some((*chances.get(*count)?, count)));
             let best = next.max_by(|a, b| a.0.total_cmp(&b.0));
-            let Some((chance, count)) = best.filter(|(chance, _)| *chance > price * tokens / time + MARGIN) else { break };
+            let Some((chance, count)) = best.filter(|(chance, _)| *chance > price * tokens / time + Self::MARGIN) else { break };
             (*count, tokens, time) = (*count + 1, tokens + chance, time + price);
         }
         counts

@@ -134,7 +134,7 @@ fn good_drafts_save_steps() {
 }
 
 #[test]
-fn nothing_is_drafted_beside_a_prompt_in_a_full_batch_or_for_another_node() {
+fn a_draft_model_is_not_asked_beside_a_prompt_in_a_full_batch_or_for_another_node() {
     let drafts = |tickets: Vec<Ticket>, steps: usize| {
         let mut rig = speculating(BatchConfig { step_tokens_max: 32, ..config(1000) }, true);
         let mut oracle = Oracle::new(1, &tickets, 1000);
@@ -147,6 +147,27 @@ fn nothing_is_drafted_beside_a_prompt_in_a_full_batch_or_for_another_node() {
     assert_eq!(drafts(vec![short(1), steady(2, vec![2; 600], 5)], 10), 0);
     assert_eq!(drafts((1..=8).map(short).collect(), 10), 0);
     assert_eq!(drafts(vec![split(short(1))], 10), 0);
+}
+
+#[test]
+fn lookup_goes_on_beside_a_prompt() {
+    let mut rig = Rig::new(BatchConfig { step_tokens_max: 32, ..config(1000) });
+    let mut limits = Speculation::new(5, 8);
+    limits.policy.is_fixed = true;
+    rig.batch.enable_speculation(limits);
+
+    // The first answer can only have tokens that its prompt has.
+    let tickets = [steady(1, (0..VOCAB as TokenId).collect(), 50), steady(2, vec![2; 600], 5)];
+    let mut oracle = Oracle::new(1, &tickets, 1000);
+    rig.give(add(tickets[0].clone()));
+    while rig.batch.speculation_stats().drafts == 0 {
+        oracle.step(&mut rig).unwrap();
+    }
+
+    rig.give(add(tickets[1].clone()));
+    let step = rig.schedule().unwrap();
+    let rows_of = |ticket: &Ticket| step.rows.iter().filter(|row| row.attempt == ticket.attempt).count();
+    assert_eq!(tickets.each_ref().map(rows_of), [6, 1]);
 }
 
 /// Runs a sequence up to a step whose first draft token is right, and leaves that step in flight.
