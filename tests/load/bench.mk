@@ -71,6 +71,8 @@ about.overload = throughput at ten times the load that a mock cluster serves, an
 run.overload = $(call script,overload)
 about.placement = a gateway's placement of one request among up to 1,000 nodes
 run.placement = $(call example,placement)
+about.session = whole agent sessions beside llama.cpp, on a few random layers (ARGS='--ik-server PATH' adds ik_llama.cpp)
+run.session = $(call script,peers/session,--cache '$(cache)/peers' --tokenizer '$(cache)/models/smollm2-135m-instruct.gguf')
 about.sessions = simulated rollouts, coding agents and documents in full caches; TRACES=folder adds recorded sessions
 run.sessions = $(if $(BIN),,cargo build --release --bin millload &&) \
 	$(call script,sessions,$(if $(TRACES),--traces $(traces)) --out "$(target_dir)/sessions")
@@ -105,9 +107,9 @@ $(addprefix bench-,$(benchmarks)): bench-%:
 cached: bench-cached
 
 $(addprefix bench-,cache-curve cuda-capacity disk dozen engines engines-attention isolation mock-cluster overload): programs
-$(addprefix bench-,day dualpath fleet layouts mixed moe-timing tokens turns wan): programs
+$(addprefix bench-,day dualpath fleet layouts mixed moe-timing session tokens turns wan): programs
 $(addprefix bench-,disk engines-attention fleet matmul tokens turns): setup
-$(addprefix bench-,cluster kv-quality): setup-q4
+$(addprefix bench-,cluster kv-quality session): setup-q4
 bench-cuda-agents bench-cuda-capacity bench-cuda-counts: setup-cuda
 bench-cluster: $(if $(PEERS),$(peers_python))
 
