@@ -30,7 +30,7 @@ impl Pool {
         rows: &[Row],
         values: impl FnOnce(&[i64]) -> Result<Tensor, ModelError>,
     ) -> Result<(), ModelError> {
-        let (cells, places) = (self.layer(layer), self.places_of(layer, rows, |row| 0..row.end())?);
+        let (cells, places) = (self.layer(layer), self.places_of(layer, &last_rows(rows), |row| 0..row.end())?);
         let sides = cells.size();
         reference::scatter(cells, &values(&[places.size1()?, sides[1] * sides[2], sides[4]])?.f_to_kind(self.kind)?, &places)
     }
@@ -42,7 +42,7 @@ impl Pool {
         rows: &[Row],
         values: impl FnOnce(&[i64]) -> Result<Tensor, ModelError>,
     ) -> Result<(), ModelError> {
-        let (rows, each) = (self.on_device(rows), self.layers[id.layer].caches[id.cache].view.size()[3]);
+        let (rows, each) = (self.on_device(&last_rows(rows)), self.layers[id.layer].caches[id.cache].view.size()[3]);
         let rows = self.window_rows(&rows).filter(|_| self.is_windowed(id)).unwrap_or(rows);
         let ratio = self.block_tokens() as i64 / each;
         let place = |row: &Row, at: i64| i64::from(row.table[(at / each) as usize].0) * each + at % each;
@@ -75,4 +75,9 @@ impl Pool {
         let places: Vec<i64> = rows.iter().flat_map(|row| positions(row).map(move |at| place(row, at.into()))).collect();
         plan::whole(&places, self.cells.device())
     }
+}
+
+/// The last row of each sequence. A scatter that wrote one place twice would leave either number there.
+fn last_rows<'a>(rows: &[Row<'a>]) -> Vec<Row<'a>> {
+    rows.chunk_by(|row, next| next.follows(row)).map(|run| run[run.len() - 1].clone()).collect()
 }
