@@ -51,6 +51,17 @@ impl Isa {
         matches!(self, Self::Avx512Dot | Self::Amx)
     }
 
+    /// The same registers without dot products of bfloat16, for kernels that must not round to it.
+    #[must_use]
+    pub const fn without_bf16(self) -> Self {
+        match self {
+            Self::Avx512Dot | Self::Amx => Self::Avx512,
+            #[cfg(target_arch = "aarch64")]
+            Self::NeonI8mm => Self::NeonDot,
+            other => other,
+        }
+    }
+
     /// Whether its integer kernels sum four products of bytes in 32 bits. The others first add two in 16 bits, which saturate.
     pub(crate) fn has_byte_dots(self) -> bool {
         match self {

@@ -1,7 +1,8 @@
 //! Cascade attention: one part of a context for all rows that share it (Hydragen, Juravsky et al. 2024). Decides when that pays.
 //!
 //! Each span of a KV head is read and packed once, so that a lane is a token and scores need no sum across lanes. Sums are taken in the
-//! order of `row`. A row therefore has the bits that it has alone, which batch invariance and speculative decoding rely on.
+//! order of `row`. A row therefore has the bits that it has alone, which batch invariance and speculative decoding rely on. Shapes that
+//! `paired` takes go there instead.
 
 #![allow(clippy::needless_range_loop, reason = "the loops count in several arrays")]
 

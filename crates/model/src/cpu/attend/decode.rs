@@ -7,6 +7,7 @@ use std::sync::OnceLock;
 use millrace_simd::attention::{AttentionError, DecodeShape};
 use millrace_simd::attention::{HeadRange, Heads, RowSums, SharedPart, merge_heads, shared_part};
 use millrace_simd::isa::Isa;
+use millrace_types::layout::Dtype;
 
 use super::{Attention, Form, LayerStep, Turn, rows_of};
 use crate::ModelError;
@@ -125,7 +126,10 @@ impl Attention {
         let pages = next.map(|next| batch.part(next, form).cells.map(move |cell| step.page(batch.single_of(next).row, cell)));
         let ahead: Vec<_> =
             pages.into_iter().flatten().take(form.shape.part_blocks()).map(|(slot, page)| slab.place(slot, page)).collect();
-        shared_part(Isa::best(), heads, &SharedPart::new(&cells, context, &ahead), rows)
+
+        // With f32 activations only the KV may be rounded.
+        let isa = if self.dtype == Dtype::F32 { Isa::best().without_bf16() } else { Isa::best() };
+        shared_part(isa, heads, &SharedPart::new(&cells, context, &ahead), rows)
     }
 
     /// Merges the `parts` of a turn into `out`. An item is a slice of a token, or a single head if threads would be idle otherwise.
