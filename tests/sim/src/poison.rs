@@ -169,7 +169,14 @@ impl World {
 
     fn check_others(&self, culprit: Option<Client>) {
         for (id, request) in self.gateway.requests.iter().filter(|(id, _)| Some(**id) != culprit) {
-            assert!(matches!(request.end, Some(End::Whole | End::Deadline | End::Refused)), "I18: request {id}: {request:?}");
+            // Two nodes that are lost by chance before a request's first token look as if it had ended them.
+            let looks_guilty = culprit.is_none() && request.delivered() == 0 && request.faults() >= 2;
+            let is_right = match request.end {
+                Some(End::Whole | End::Deadline | End::Refused) => true,
+                Some(End::Quarantined) => looks_guilty,
+                _ => false,
+            };
+            assert!(is_right, "I18: request {id}: {request:?}");
         }
     }
 }

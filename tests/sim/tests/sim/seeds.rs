@@ -110,7 +110,7 @@ mod slow {
 
     #[test]
     fn over_a_hundred_worlds_hold_every_invariant() {
-        let worlds = (1..=160).map(|seed| run_with_coverage(Options { seed, steps: 15_000, trace: false }));
+        let worlds = (1..=200).map(|seed| run_with_coverage(Options { seed, steps: 15_000, trace: false }));
         let (outcomes, coverage): (Vec<_>, Vec<_>) = worlds.unzip();
         assert_abilities_are_reached(&coverage);
         assert_gateway_rules_are_reached(&coverage);
