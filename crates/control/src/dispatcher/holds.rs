@@ -110,9 +110,16 @@ impl Dispatcher {
             return if has_place { Admission::Fits } else { Admission::Outside };
         }
 
-        // A wait that is shorter than the time between two looks at it is not begun.
+        // Until a node has timed a prompt, any price would be a guess, and a low one would push out a history for nothing.
         let shared_tokens = tokens.saturating_sub(turn.blocks() as u32 * self.capacity.block_tokens);
-        let recompute = Duration::from_micros(Prices::of(&self.capacity).prompt_us(shared_tokens, tokens));
+        let is_priced = self.capacity.times.is_some() || self.capacity.ns_per_token() > 0;
+        let recompute = if is_priced {
+            Duration::from_micros(Prices::of(&self.capacity).prompt_us(shared_tokens, tokens))
+        } else {
+            self.capacity.session_wait_max
+        };
+
+        // A wait that is shorter than the time between two looks at it is not begun.
         let wait = self.sessions.wait_for_room(turn, recompute);
         let waited = request.waited(cx.now) + UPDATE_INTERVAL;
         if has_place {

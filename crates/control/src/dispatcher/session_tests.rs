@@ -410,6 +410,20 @@ fn a_wait_for_room_follows_the_price_of_the_history() {
 }
 
 #[test]
+fn no_turn_takes_a_place_before_a_prompt_has_been_timed() {
+    let mut cluster = Cluster::full();
+    let measured = std::mem::take(&mut cluster.capacity.measured);
+    cluster.pass(TICK);
+    let small = cluster.send(Ask { own: 4, ..first(20) });
+    cluster.pass_with(8 * SECOND, 2..=10);
+    assert!(!cluster.is_admitted(small));
+
+    cluster.capacity.measured = measured;
+    cluster.pass(SECOND);
+    assert!(cluster.is_admitted(small));
+}
+
+#[test]
 fn a_history_that_has_waited_takes_the_place_of_the_last() {
     let mut cluster = Cluster::full();
     let sent = cluster.send(first(20));

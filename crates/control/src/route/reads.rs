@@ -24,7 +24,7 @@ use super::zones::Zone;
 use super::{Ask, Candidate, CostModel, NodeView};
 
 /// Bytes a second of storage that has not been measured.
-const READ_BYTES_PER_S: u64 = 1_000_000_000;
+pub(super) const READ_BYTES_PER_S: u64 = 1_000_000_000;
 /// Sending blocks may take this much longer than computing, which would also delay other requests.
 const FETCH_SLACK_US: u64 = 10_000;
 /// A path's share below this is not worth its round trip, in percent.
@@ -157,6 +157,7 @@ struct Store<'a> {
     node: &'a NodeView,
     tiers: &'a TierView,
     speed: Speed,
+    disk_bytes_per_s: u64,
     zone: &'a Zone,
     unreachable: &'a [NodeId],
 }
@@ -164,10 +165,12 @@ struct Store<'a> {
 impl<'a> Store<'a> {
     fn of(node: &'a Candidate, costs: &CostModel) -> Option<Self> {
         let tiers = node.tiers.as_ref()?;
+        let measured = tiers.load.disk.as_ref().map(|disk| disk.read_bytes_per_s).filter(|rate| *rate > 0);
         Some(Self {
             node: &node.view,
             tiers,
             speed: Speed::of(&node.view, costs),
+            disk_bytes_per_s: measured.unwrap_or(costs.disk_bytes_per_s),
             zone: &node.zone,
             unreachable: &node.unreachable,
         })
@@ -216,7 +219,7 @@ impl<'a> Store<'a> {
             (reach.load_us, reach.recompute_us) = (term(reach.load_us + fetch_us), term(reach.recompute_us + recompute_us));
             reach.copy_us = (recompute_us / 2).saturating_sub(fetch_us);
         } else if !is_worth_reading(read.own_us, recompute_us) {
-            let read_bytes_per_s = holder.tiers.load.disk.as_ref().map_or(0, rate);
+            let read_bytes_per_s = holder.disk_bytes_per_s;
             let memory_blocks = holder.tiers.memory_blocks;
             reach.slow_holder = Some(SlowHolder { node: holder.node.node, memory_blocks, read_bytes_per_s });
         }
@@ -228,7 +231,7 @@ impl<'a> Store<'a> {
         let bytes = u64::from(to.saturating_sub(from.max(self.tiers.memory_blocks))).saturating_mul(ask.block_bytes);
         let disk = self.tiers.load.disk.as_ref().filter(|_| bytes > 0);
         let Some(disk) = disk else { return DiskRead::default() };
-        DiskRead { own_us: time_us(bytes, rate(disk)), queue_us: time_us(disk.queued_read_bytes, rate(disk)) }
+        DiskRead { own_us: time_us(bytes, self.disk_bytes_per_s), queue_us: time_us(disk.queued_read_bytes, self.disk_bytes_per_s) }
     }
 
     fn compute_us(&self, ask: &Ask, from: u32, to: u32) -> u64 {

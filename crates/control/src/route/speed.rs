@@ -18,6 +18,8 @@ pub struct CostModel {
     pub decode_step_us: u64,
     /// Bytes a second of a hand-over, where a node has not measured it.
     pub send_bytes_per_s: u64,
+    /// Bytes a second that a node's disk reads, where the node has not measured it lately.
+    pub disk_bytes_per_s: u64,
     /// Fixed cost of a hand-over: opening, grant and receipt, microseconds.
     pub handover_us: u64,
     /// Tokens that an answer is expected to have when `max_new` allows more.
@@ -44,6 +46,7 @@ impl Default for CostModel {
             prefill_ps_per_pair: 0,
             decode_step_us: 20_000,
             send_bytes_per_s: 500_000_000,
+            disk_bytes_per_s: super::reads::READ_BYTES_PER_S,
             handover_us: 2_000,
             answer_tokens: 256,
             step_growth_percent: 5,
@@ -84,7 +87,12 @@ impl CostModel {
             sum.checked_div(count).unwrap_or(default)
         };
         let prompts = |load: &Load| load.prefill_ns_per_token > 0;
+
+        let disks = nodes.iter().filter_map(|node| node.tiers.as_ref()?.load.disk.as_ref());
+        let disk_rates = disks.map(|disk| disk.read_bytes_per_s).filter(|rate| *rate > 0);
+        let disk_rate = disk_rates.clone().fold(0, u64::saturating_add).checked_div(disk_rates.count() as u64);
         Self {
+            disk_bytes_per_s: disk_rate.unwrap_or(self.disk_bytes_per_s),
             prefill_ns_per_token: mean(prompts, |load| load.prefill_ns_per_token, self.prefill_ns_per_token),
             prefill_ps_per_pair: mean(prompts, |load| load.prefill_ps_per_pair, self.prefill_ps_per_pair),
             decode_step_us: mean(|load| load.decode_step_us > 0, |load| load.decode_step_us, self.decode_step_us),
