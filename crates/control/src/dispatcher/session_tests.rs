@@ -696,6 +696,22 @@ fn a_queued_turn_keeps_its_room_when_its_copy_is_cancelled_before_or_on_a_node()
 }
 
 #[test]
+fn a_queued_copy_with_the_number_of_a_cancelled_turn_keeps_its_room() {
+    let mut cluster = Cluster::new();
+    let sent = cluster.send(first(1));
+    let turn = cluster.turn_of(sent);
+    cluster.close(sent);
+
+    let report = SessionReport::new(turn.owner, turn.announcement().unwrap(), None);
+    let relayed = [QueuedTurn { report, rank: turn.rank, is_held: false, waited_us: 0 }];
+    for _ in 0..10 {
+        cluster.pass(2 * SECOND);
+        cluster.relay(&relayed);
+        assert_eq!(cluster.stats(0).blocks, u64::from(HISTORY_BLOCKS));
+    }
+}
+
+#[test]
 fn a_turn_that_was_announced_in_a_stall_is_announced_again_at_once() {
     let mut cluster = Cluster::full();
     cluster.capacity.is_stale = true;

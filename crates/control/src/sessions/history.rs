@@ -16,6 +16,8 @@ use super::Prompt;
 const MEMORY: Duration = Duration::from_secs(4 * 3600);
 /// A reported request has ended if no node has repeated it for this long.
 const LEASE: Duration = Duration::from_micros(2 * CacheUse::REPEAT_US);
+/// A relayed turn is overtaken by at most this. It is repeated sooner than a history that has moved is given up.
+const RELAY_LAG: Duration = Duration::from_micros(CacheUse::REPEAT_US / 4);
 /// A history keeps only so many reported requests, the latest ones. One is enough to keep it open.
 const REPORTED_MAX: usize = 8;
 /// A session that stays away for longer has ended, as far as the working set goes.
@@ -184,7 +186,9 @@ impl History {
             Source::Relay => {
                 // A later turn may be a copy of this one, unless a node has had it with a longer prompt.
                 let is_extended = self.last.waited.is_none() && prompt_blocks(&self.last.record) > prompt_blocks(&report.record);
-                let is_settled = report.record.turn == self.last.record.turn || is_extended;
+                // A gateway that has not heard of a turn gives its own copy the same number, and keeps relaying that.
+                let is_overtaken = report.record.turn == self.last.record.turn && report.at < self.last.at + RELAY_LAG;
+                let is_settled = is_overtaken || is_extended;
                 report.order() < self.last.order() && is_settled
             }
         }
