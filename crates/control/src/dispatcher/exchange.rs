@@ -140,11 +140,12 @@ impl Dispatcher {
         cx.gateway.nodes.send_frame(&node.name, node.epoch, Frame::QueueReport(report));
     }
 
-    /// The turns that the other gateways are to hear of now. O(waiting).
+    /// The turns that the other gateways are to hear of now. A retry or a resumed stream can wait for longer than its node's last
+    /// report counts, so they hear of those too. O(waiting).
     pub(super) fn take_queued_turns(&mut self, now: Instant) -> Vec<QueuedTurn> {
         let repeat_interval = Duration::from_micros(CacheUse::REPEAT_US / 2);
         let mut turns = std::mem::take(&mut self.withdrawn);
-        for (id, waiter) in self.waiting.iter_mut().filter(|(_, waiter)| waiter.applicant.is_new) {
+        for (id, waiter) in &mut self.waiting {
             if waiter.announced.is_none_or(|then| now >= then + repeat_interval) {
                 // During a stall and the recovery from it, no node may get this. So it is repeated until one after them.
                 waiter.announced = (!self.capacity.is_stale).then_some(now);

@@ -34,7 +34,7 @@ impl Request {
 
     /// What the other gateways are told of its turn while no node has it.
     pub(super) fn queued_turn(&self, now: Instant, is_held: bool, idle_us: Option<u64>) -> Option<QueuedTurn> {
-        let turn = self.turn.as_ref().filter(|turn| turn.may_wait() && !self.bill.is_resumed())?;
+        let turn = self.turn.as_ref().filter(|turn| turn.may_wait())?;
         let report = SessionReport::new(turn.owner, turn.announcement()?, idle_us);
         Some(QueuedTurn { report, rank: turn.rank, is_held, waited_us: self.waited(now).as_micros() as u64 })
     }

@@ -88,10 +88,6 @@ impl Bill {
         }
     }
 
-    pub const fn is_resumed(&self) -> bool {
-        self.delivered > 0
-    }
-
     pub const fn is_prefilled(&self) -> bool {
         self.is_prefilled
     }
