@@ -20,7 +20,9 @@ static const auto plain_longjmp = (void (*)(jmp_buf, int))dlsym(dlopen("libc.so.
 #define _longjmp plain_longjmp
 #endif
 
-#define __device__
+// Shared memory is a function's static variable. Unless the function is hidden, the loader gives all libraries of a process one copy of
+// it, and kernels that run in different tests overwrite each other's.
+#define __device__ __attribute__((visibility("hidden")))
 #define __global__
 #define __forceinline__ inline
 #define __launch_bounds__(...)
