@@ -119,7 +119,7 @@ impl Dispatcher {
             self.capacity.session_wait_max
         };
 
-        // A wait that is shorter than the time between two looks at it is not begun.
+        // Held turns are checked once in an update interval, so a turn whose wait would end sooner is not held.
         let wait = self.sessions.wait_for_room(turn, recompute);
         let waited = request.waited(cx.now) + UPDATE_INTERVAL;
         if has_place {

@@ -16,7 +16,7 @@ use super::Prompt;
 const MEMORY: Duration = Duration::from_secs(4 * 3600);
 /// A reported request has ended if no node has repeated it for this long.
 const LEASE: Duration = Duration::from_micros(2 * CacheUse::REPEAT_US);
-/// A relayed turn is overtaken by at most this. It is repeated sooner than a history that has moved is given up.
+/// A relay that is this much later than a node's report of the same turn number is of another request, which still waits.
 const RELAY_LAG: Duration = Duration::from_micros(CacheUse::REPEAT_US / 4);
 /// A history keeps only so many reported requests, the latest ones. One is enough to keep it open.
 const REPORTED_MAX: usize = 8;
