@@ -118,6 +118,8 @@ struct Waiter {
     /// The predicted engine time of its prompt and of a typical answer.
     cost_us: u64,
     uncached_tokens: u32,
+    /// The share of the others' wait that it is to have. Less than 1 for a small request.
+    patience: f64,
     /// Its priority within the account. Lower goes first.
     urgency: i32,
     /// The part of its priority that counts against other tenants.
@@ -211,6 +213,7 @@ impl Dispatcher {
             account: request.account,
             cost_us: prices.prompt_us(cached_tokens, tokens) + prices.output_us(tokens, answer_tokens),
             uncached_tokens: tokens - cached_tokens,
+            patience: 1.0,
             urgency: applicant.urgency(),
             granted_priority: granted_priority(cx.cluster, spec),
             ttft_slo: slo.map(|slo| Duration::from_micros(slo.ttft_us)),
@@ -254,10 +257,12 @@ impl Dispatcher {
     }
 
     fn standing(&self, now: Instant, waiter: &Waiter) -> Standing {
+        // The request counts as if it had been charged on arrival. So cheap ones go first, and the cost of a large one fades.
+        let pending_us = waiter.cost_us as f64 * self.accounts.kept_share(waiter.waited(now));
         Standing {
             owner: waiter.account.owner,
             is_flex: waiter.account.is_flex,
-            usage_ns: self.accounts[waiter.account].usage_ns(waiter.granted_priority < 0),
+            usage_ns: self.accounts[waiter.account].usage_ns(pending_us, waiter.granted_priority < 0),
             priority: waiter.urgency,
             waited_us: waiter.waited(now).as_micros() as u64,
         }

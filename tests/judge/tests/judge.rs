@@ -93,6 +93,16 @@ mod slow {
     }
 
     #[test]
+    fn a_request_with_a_fifth_of_the_mean_cost_passes_a_backlog() {
+        millrace_judge::properties::assert_holds(9001, "a small request");
+    }
+
+    #[test]
+    fn cached_turns_go_first_also_if_each_user_is_a_tenant() {
+        millrace_judge::properties::assert_holds(9011, "splitting a tenant");
+    }
+
+    #[test]
     fn short_sequences_do_not_keep_a_long_one_from_its_step_time() {
         holds(mixed::long_context, 1);
     }

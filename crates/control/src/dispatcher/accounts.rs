@@ -59,10 +59,10 @@ impl Account {
         self.recent_us += cost_us as f64;
     }
 
-    /// Its recent engine time for its weight. The least goes first.
-    pub fn usage_ns(&self, is_granted: bool) -> u64 {
+    /// Its recent engine time and `pending_us` more, for its weight. The least goes first.
+    pub fn usage_ns(&self, pending_us: f64, is_granted: bool) -> u64 {
         let factor = if is_granted { GRANTED_WEIGHT } else { 1.0 };
-        (1e3 * self.recent_us / (factor * self.weight())) as u64
+        (1e3 * (self.recent_us + pending_us) / (factor * self.weight())) as u64
     }
 
     fn weight(&self) -> f64 {
@@ -100,6 +100,8 @@ fn size(tokens: u32) -> usize {
 pub(super) struct Accounts {
     all: BTreeMap<AccountId, Account>,
     faded: Option<Instant>,
+    /// The time constant of the fading on these nodes, if that is longer than [`FADING`].
+    slow_fading: Duration,
 }
 
 impl Accounts {
@@ -138,12 +140,17 @@ impl Accounts {
     /// Lets the usage fade, and forgets the tenants that have none left. O(tenants).
     pub fn fade(&mut self, now: Instant, ns_per_token: u64) {
         let passed = now.saturating_duration_since(self.faded.replace(now).unwrap_or(now));
-        let fading = FADING.max(Duration::from_nanos(ns_per_token.saturating_mul(FADING_TOKENS)));
-        let kept_share = if planted(Bug::IdleEarnsCredit) { 1.0 } else { (-passed.div_duration_f64(fading)).exp() };
+        self.slow_fading = Duration::from_nanos(ns_per_token.saturating_mul(FADING_TOKENS));
+        let kept_share = if planted(Bug::IdleEarnsCredit) { 1.0 } else { self.kept_share(passed) };
         self.all.retain(|_, account| {
             account.recent_us *= kept_share;
             account.requests > 0 || account.unreported_us != 0 || account.recent_us >= 1.0
         });
+    }
+
+    /// The share of a charge that still counts after some time.
+    pub fn kept_share(&self, passed: Duration) -> f64 {
+        (-passed.div_duration_f64(FADING.max(self.slow_fading))).exp()
     }
 
     pub fn weight(&self, id: AccountId) -> u32 {

@@ -16,10 +16,6 @@ use super::accounts::AccountId;
 use super::{Dispatcher, Waiter};
 use crate::route::split::Split;
 
-/// A request is small below this share of the mean cost in its line. If all went by their size, a backlog would give its largest
-/// requests several times the wait of the others.
-const SMALL_SHARE: f64 = 0.25;
-
 impl Dispatcher {
     /// The requests of each account that may try, the next one last. O(waiting x log waiting).
     pub(super) fn lines(&mut self, now: Instant) -> BTreeMap<AccountId, Vec<RequestId>> {
@@ -39,12 +35,12 @@ impl Dispatcher {
                 oldest.urgency = i32::MIN;
             }
 
-            let small_us = SMALL_SHARE * line.iter().map(|waiter| waiter.cost_us as f64).sum::<f64>() / line.len() as f64;
-            sort_by_wait(now, &mut line, small_us);
+            set_patience(&mut line);
+            sort_by_wait(now, &mut line);
             let has_deadlines = line.iter().any(|waiter| waiter.ttft_slo.is_some());
             if let Some(mut split) = self.capacity.split.filter(|_| has_deadlines) {
                 split.servers = split.servers.share(self.capacity.gateways);
-                line = sort_by_deadline(now, line, small_us, &split, account.protected);
+                line = sort_by_deadline(now, line, &split, account.protected);
             }
             lines.insert(id, line.iter().rev().map(|waiter| waiter.applicant.attempt.request).collect());
         }
@@ -52,31 +48,34 @@ impl Dispatcher {
     }
 }
 
-/// The share of the others' wait that a request is to have.
-fn patience(waiter: &Waiter, small_us: f64) -> f64 {
-    if planted(Bug::SmallRequestsQueue) { 1.0 } else { ((waiter.cost_us as f64 + 1.0) / (small_us + 1.0)).min(1.0) }
+/// A request below the mean cost of its line waits less in proportion, which is about as long as it delays the others. The rest are
+/// equals, or a backlog would give its largest requests several times the wait of the others.
+fn set_patience(line: &mut [&mut Waiter]) {
+    let mean_us = line.iter().map(|waiter| waiter.cost_us as f64).sum::<f64>() / line.len() as f64;
+    for waiter in line {
+        let share = (waiter.cost_us as f64 + 1.0) / (mean_us + 1.0);
+        waiter.patience = if planted(Bug::SmallRequestsQueue) { 1.0 } else { share.min(1.0) };
+    }
 }
 
-fn sort_by_wait(now: Instant, line: &mut [&mut Waiter], small_us: f64) {
+fn sort_by_wait(now: Instant, line: &mut [&mut Waiter]) {
     line.sort_by_cached_key(|waiter| {
         let waited_us = if planted(Bug::LongPromptStarves) { 0.0 } else { waiter.waited(now).as_micros() as f64 };
 
         // The bits of positive floats have their order.
-        (waiter.urgency, (patience(waiter, small_us) / (waited_us + 1.0)).to_bits())
+        (waiter.urgency, (waiter.patience / (waited_us + 1.0)).to_bits())
     });
 }
 
 fn sort_by_deadline<'a>(
     now: Instant,
     mut line: Vec<&'a mut Waiter>,
-    small_us: f64,
     split: &Split,
     protected: Option<RequestId>,
 ) -> Vec<&'a mut Waiter> {
     // The sort is stable, so requests without a deadline keep their order.
     line.sort_by_key(|waiter| {
-        let deadline =
-            waiter.ttft_slo.and_then(|slo| waiter.applicant.started.checked_add(slo.mul_f64(patience(waiter, small_us))));
+        let deadline = waiter.ttft_slo.and_then(|slo| waiter.applicant.started.checked_add(slo.mul_f64(waiter.patience)));
         (waiter.urgency, deadline.is_none(), deadline)
     });
 
