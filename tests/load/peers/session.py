@@ -36,7 +36,10 @@ AGENTS = [1, 4]
 SESSION_TOKENS_MAX = 4608
 
 OURS = "millrace"
-IK_COMMON = "-mqkv -muge -thp --spec-type suffix:n_max=16,n_min=2,suffix_min_match_len=3"
+IK_F16 = "-mqkv -muge -thp"
+IK_Q8 = f"{IK_F16} -ctk q8_0 -ctv q8_0"
+# ik_llama.cpp drafts only with one slot. Agents then take turns, and its prompt cache swaps their KV.
+IK_DRAFTS = "--spec-type suffix:n_max=16,n_min=2,suffix_min_match_len=3"
 # The flags of each server. The first word of its name is the program.
 SERVERS = {
     OURS: "",
@@ -44,9 +47,10 @@ SERVERS = {
     "millrace int8-kv": "--kv-cache-dtype int8",
     "llama.cpp default-drafts": "--spec-default",
     "llama.cpp short-drafts": "--spec-type ngram-simple --spec-ngram-simple-size-n 3 --spec-ngram-simple-size-m 16",
-    "ik f16-kv": IK_COMMON,
-    "ik q8-kv": f"{IK_COMMON} -ctk q8_0 -ctv q8_0",
-    "ik q8-kv-repacked": f"{IK_COMMON} -ctk q8_0 -ctv q8_0 -rtr",
+    "ik f16-kv": f"{IK_F16} {IK_DRAFTS}",
+    "ik q8-kv": f"{IK_Q8} {IK_DRAFTS}",
+    "ik repacked": f"{IK_Q8} -rtr {IK_DRAFTS}",
+    "ik repacked-slots": f"{IK_Q8} -rtr",
 }
 
 
@@ -69,44 +73,54 @@ class Times(NamedTuple):
     decode_s: float
 
 
+class Server(NamedTuple):
+    url: str
+    model: str
+    # A peer with a slot for each agent keeps an agent's KV in the slot that it names.
+    has_slots: bool
+
+
 Results = dict[Cell, dict[str, list[Times]]]
 
 
+def model_name(url: str) -> str:
+    return str(client.ask(f"{url}/v1/models")["data"][0]["id"])
+
+
 @contextlib.contextmanager
-def serving(args: argparse.Namespace, name: str, model: Path, history_tokens: int) -> Iterator[str]:
-    """Gives the URL of a server that has room for all agents."""
+def serving(args: argparse.Namespace, name: str, model: Path, history_tokens: int) -> Iterator[Server]:
+    """Starts a server that has room for all agents."""
     program, flags = name.split()[0], SERVERS[name].split()
     if program == OURS:
         with Cluster(args.bin) as cluster:
             host, port = ANY_PORT.split(":")
             words = ["millctl", "serve", model, "--host", host, "--port", port, *flags]
-            yield cluster.spawn("millctl", words, cluster.admin).ready(READY_S).rstrip("/")
+            url = cluster.spawn("millctl", words, cluster.admin).ready(READY_S).rstrip("/")
+            yield Server(url, model_name(url), has_slots=False)
         return
 
-    slots = max(args.agents)
+    slots = 1 if IK_DRAFTS in SERVERS[name] else max(args.agents)
     size = ["-c", slots * (history_tokens + SESSION_TOKENS_MAX), "-np", slots, "-t", os.cpu_count()]
     path = args.ik_server if program == "ik" else args.cache / "llama" / "llama-server"
     with peer([path, "-m", model, "--host", "127.0.0.1", *size, *flags], {}) as running:
-        yield running.url
+        yield Server(running.url, model_name(running.url), has_slots=slots > 1)
 
 
-def request(url: str, agent: int, prompt: list[int], tokens: int) -> dict[str, object]:
-    """The peers keep an agent's KV in the slot that it names."""
-    model = client.ask(f"{url}/v1/models")["data"][0]
-    slot = {} if model.get("owned_by") == OURS else {"id_slot": agent, "cache_prompt": True}
-    return {"model": model["id"], "prompt": prompt, "max_tokens": tokens, "temperature": 0, **slot}
+def request(server: Server, agent: int, prompt: list[int], tokens: int) -> dict[str, object]:
+    slot = {"id_slot": agent} if server.has_slots else {}
+    return {"model": server.model, "prompt": prompt, "max_tokens": tokens, "temperature": 0, **slot}
 
 
-def run_session(url: str, agent: int, history: list[int], turns: list[Turn]) -> Times:
+def run_session(server: Server, agent: int, history: list[int], turns: list[Turn]) -> Times:
     prompt = list(history)
     first_tokens_s = decode_s = 0.0
     for turn in turns:
         prompt += turn.new_tokens
-        body = request(url, agent, prompt, len(turn.answer_tokens))
+        body = request(server, agent, prompt, len(turn.answer_tokens))
 
         text = ""
         sent = first = time.perf_counter()
-        for event in client.events(f"{url}/v1/completions", body):
+        for event in client.events(f"{server.url}/v1/completions", body):
             if not text:
                 first = time.perf_counter()
             text += "".join(choice["text"] for choice in event["choices"])
@@ -114,15 +128,15 @@ def run_session(url: str, agent: int, history: list[int], turns: list[Turn]) -> 
         decode_s += time.perf_counter() - first
 
         if text != turn.answer:
-            raise ValueError(f"{url} answered {text!r} and not {turn.answer!r}")
+            raise ValueError(f"{server.url} answered {text!r} and not {turn.answer!r}")
         prompt += turn.answer_tokens
     return Times(first_tokens_s, decode_s)
 
 
-def run_agents(url: str, histories: list[list[int]], sessions: list[list[Turn]]) -> Times:
+def run_agents(server: Server, histories: list[list[int]], sessions: list[list[Turn]]) -> Times:
     """The mean times of these sessions, which begin together."""
     with ThreadPoolExecutor(len(sessions)) as pool:
-        times = list(pool.map(run_session, itertools.repeat(url), itertools.count(), histories, sessions))
+        times = list(pool.map(run_session, itertools.repeat(server), itertools.count(), histories, sessions))
     return Times(*map(statistics.mean, zip(*times)))
 
 
@@ -143,17 +157,20 @@ def measure(args: argparse.Namespace, shape: str, history_tokens: int, results: 
     histories = [scripts.history(history_tokens) for _ in range(max(args.agents))]
 
     with contextlib.ExitStack() as stack:
-        urls = {}
+        servers = {}
         for name in args.servers:
-            url = urls[name] = stack.enter_context(serving(args, name, folder / "model.gguf", history_tokens))
+            server = servers[name] = stack.enter_context(serving(args, name, folder / "model.gguf", history_tokens))
             for agent, history in enumerate(histories):
-                client.ask(f"{url}/v1/completions", request(url, agent, history, 2), timeout_s=READY_S)
+                client.ask(f"{server.url}/v1/completions", request(server, agent, history, 2), timeout_s=READY_S)
 
         for _, kind, agents in itertools.product(range(args.rounds), args.kinds, args.agents):
             cell = Cell(shape, history_tokens, kind, agents)
+            if args.held_out and not cell.is_held_out():
+                continue
+
             sessions = [scripts.session(KINDS[kind]) for _ in range(agents)]
-            for name, url in urls.items():
-                times = run_agents(url, histories, sessions)
+            for name, server in servers.items():
+                times = run_agents(server, histories, sessions)
                 results[cell][name].append(times)
                 print(f"{cell} {name}: {times[0]:.2f} s + {times[1]:.2f} s", file=sys.stderr, flush=True)
 
@@ -190,6 +207,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--histories", nargs="+", type=int, default=HISTORIES, metavar="TOKENS")
     parser.add_argument("--kinds", nargs="+", choices=KINDS, default=list(KINDS))
     parser.add_argument("--agents", nargs="+", type=int, default=AGENTS)
+    parser.add_argument("--held-out", action="store_true", help="only the cells that are not for tuning")
     parser.add_argument("--layers", type=int, default=4)
     parser.add_argument("--rounds", type=int, default=3)
     args = parser.parse_args()
