@@ -62,10 +62,10 @@ fn meet_the_tpot(seed: u64, clients: &[Client]) -> String {
     format!("{served} answers, the slowest with a TPOT of {slowest_us} us")
 }
 
-/// While the node is busy, a prompt of 3 s comes, and then eight of 0.5 s.
+/// While the node is busy, a prompt of 2 s comes, and then eight of 0.5 s. They come too late to pass it as small requests.
 pub fn yielding(seed: u64) -> String {
     let prompt = |from_ms: u64, prompt_tokens| Client { from_us: from_ms * 1000, prompt_tokens, ..once() };
-    let clients = [vec![prompt(0, 20_000), prompt(500, 30_000)], vec![prompt(1000, 5_000); 8]].concat();
+    let clients = [vec![prompt(0, 28_000), prompt(500, 20_000)], vec![prompt(2200, 5_000); 8]].concat();
     let outcome = simulate(seed, &shape(6_000, 1_000), &after_warm_up(&clients), 15);
     let is_on_time = |record: &Record| record.prompt_tokens == 5_000 && ttft_us(record).is_some_and(|us| us <= 6 * SECOND_US);
     let on_time = outcome.of(is_on_time).count();
