@@ -93,7 +93,7 @@ mod slow {
     }
 
     #[test]
-    fn a_request_with_a_fifth_of_the_mean_cost_passes_a_backlog() {
+    fn a_small_request_passes_a_backlog_of_short_turns_under_an_slo() {
         millrace_judge::properties::assert_holds(9001, "a small request");
     }
 
