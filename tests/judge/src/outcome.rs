@@ -15,6 +15,8 @@ pub struct Record {
     pub new_tokens: u32,
     pub cached_tokens: u32,
     pub token_times_us: Vec<u64>,
+    /// What it waited for, at each of the run's checks before its first token.
+    pub waits: Vec<&'static str>,
     pub attempts: u16,
     pub ended_us: Option<u64>,
     pub refused_us: Option<u64>,
@@ -65,6 +67,14 @@ impl Outcome {
         let mut times_s = Vec::from_iter(counted.map(|record| self.ttft_s(record)));
         times_s.sort_by(f64::total_cmp);
         times_s.get((share * times_s.len() as f64) as usize).or(times_s.last()).copied().unwrap_or(0.0)
+    }
+
+    /// The share of their waiting time for each reason, as text.
+    pub fn waits(&self, filter: impl Filter) -> String {
+        let mut waits = Vec::from_iter(self.of(filter).flat_map(|record| record.waits.iter().copied()));
+        waits.sort_unstable();
+        let share = |equal: &[&str]| format!("{} % {}", 100 * equal.len() / waits.len(), equal[0]);
+        Vec::from_iter(waits.chunk_by(|a, b| a == b).map(share)).join(", ")
     }
 
     /// The requests that end in a minute.

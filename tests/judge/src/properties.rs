@@ -139,12 +139,13 @@ fn no_idle_node(_: &Mix, base: &Outcome) -> Option<String> {
 
 fn no_starvation(_: &Mix, base: &Outcome) -> Option<String> {
     let waited_s = base.ttft_max_s(is_counted);
-    (waited_s > base.end_us as f64 / 2e6).then(|| format!("a wait of {waited_s:.0} s"))
+    (waited_s > base.end_us as f64 / 2e6).then(|| format!("a wait of {waited_s:.0} s ({})", base.waits(is_counted)))
 }
 
 fn small_request(_: &Mix, base: &Outcome) -> Option<String> {
-    let ttft_s = base.ttft_quantile_s(0.9, |record| record.kind == PROBE);
-    (ttft_s > SMALL_TTFT_S).then(|| format!("a p90 TTFT of {ttft_s:.1} s"))
+    let is_probe = |record: &Record| record.kind == PROBE;
+    let ttft_s = base.ttft_quantile_s(0.9, is_probe);
+    (ttft_s > SMALL_TTFT_S).then(|| format!("a p90 TTFT of {ttft_s:.1} s ({})", base.waits(is_probe)))
 }
 
 /// The cluster gets an SLO of twice its longest wait. The small requests become urgent, and get one of twice their own.

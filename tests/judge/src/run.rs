@@ -120,6 +120,7 @@ impl Run {
             }
             Event::CheckIdle => {
                 self.check_idle();
+                self.note_waits();
                 self.schedule(SECOND_US / 2, event);
             }
         }
@@ -188,6 +189,15 @@ impl Run {
         }
         let pause_us = user.pause_us().max(least_us);
         self.schedule(pause_us, Event::Ask(at));
+    }
+
+    fn note_waits(&mut self) {
+        for number in self.open.keys() {
+            let record = &mut self.records[*number];
+            if record.token_times_us.is_empty() {
+                record.waits.push(self.simulator.waits_for(*number as u64).map_or("on a node", WaitReason::as_str));
+            }
+        }
     }
 
     fn check_idle(&mut self) {
