@@ -103,6 +103,11 @@ mod slow {
     }
 
     #[test]
+    fn a_disk_that_is_a_little_slower_than_prefill_does_not_hold_chats_back() {
+        millrace_judge::properties::assert_holds(20013, "a disk");
+    }
+
+    #[test]
     fn short_sequences_do_not_keep_a_long_one_from_its_step_time() {
         holds(mixed::long_context, 1);
     }

@@ -146,7 +146,7 @@ impl Base {
         }
     }
 
-    /// Lifts the guard from a tier that is much slower than the engine, silent or awaited for too long, and puts it back.
+    /// Lifts the guard from a tier that is slower than the engine, silent or awaited for too long, and puts it back.
     pub fn decide_guard(&mut self, conditions: &Conditions) {
         let now = conditions.now;
         self.block_compute_ns = conditions.block_compute_ns;
@@ -160,7 +160,8 @@ impl Base {
         let silent_us = self.pace.silent_since.map_or(0, |since| now.since(since));
         let is_silent = silent_us > (SLACK_US + compute_us).min(GUARD_SILENCE_US_MAX);
         let write_us = self.unwritten_us(self.pace.rate.bytes_per_s());
-        let is_slow = self.pace.rate.is_certain() && write_us > SLACK_US + 2 * compute_us;
+        // Waiting for storage that is slower than the engine would slow the engine to its rate, also for blocks that nobody reads.
+        let is_slow = self.pace.rate.is_certain() && write_us > SLACK_US + compute_us;
         let earlier = self.pace.wait.take();
         if conditions.demand == Demand::Awaited && blocks > 0 {
             self.pace.wait = Some(Wait::of(conditions.waiter, now, earlier));
