@@ -98,6 +98,13 @@ mod slow {
     }
 
     #[test]
+    fn a_small_request_passes_documents_on_their_node_under_an_slo() {
+        for seed in [30024, 30031] {
+            millrace_judge::properties::assert_holds(seed, "a small request");
+        }
+    }
+
+    #[test]
     fn cached_turns_go_first_also_if_each_user_is_a_tenant() {
         millrace_judge::properties::assert_holds(9011, "splitting a tenant");
     }

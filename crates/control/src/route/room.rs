@@ -99,11 +99,11 @@ impl Window {
         if self.is_passing {
             return self.queue_us > PASSING_WINDOW_US;
         }
-        // Nodes compute prompts with deadlines one after another.
-        if self.has_deadline {
-            return self.queue_us > DEADLINE_WINDOW_US;
-        }
+
         let counted_us = self.queue_us.min(self.own_us.saturating_mul(LONGER_MAX * u64::from(self.prompts)));
+        if self.has_deadline {
+            return counted_us > DEADLINE_WINDOW_US;
+        }
         self.prompts >= WINDOW_PROMPTS_MIN && counted_us > WINDOW_US
     }
 }

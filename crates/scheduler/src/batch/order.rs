@@ -1,8 +1,9 @@
 //! The order in which prompts compute.
 //!
 //! Prompts with a TTFT SLO go by deadline, and the largest yields whenever one would be late ([`yielding`]). Those that cannot be on
-//! time any more go last. Prompts without one go by arrival for half of the time, and the shortest first for the other half.
-//! An overdue prompt has the other half in both cases, so none starves. Prompts of the flex tier get only what the others leave.
+//! time any more go last, and very short ones pass a prompt that can spare their time. Prompts without one go by arrival for half of the
+//! time, and the shortest first for the other half. An overdue prompt has the other half in both cases, so none starves. Prompts of the
+//! flex tier get only what the others leave.
 
 use alloc::vec::Vec;
 
@@ -16,13 +17,16 @@ use super::{Batch, Rank};
 
 /// A late prompt is overdue once it is late by this many times the work that it has left.
 const LATE_WORKS_MAX: f64 = 8.0;
+/// The share of a prompt's time, and of its slack, that the prompts which pass it in one step may take.
+const PASSING_SHARE: f64 = 0.125;
 
 impl Batch {
     /// Sorts prompts, which come by priority and rank. `decoding` shares their steps.
     pub(super) fn order_prompts(&self, prompts: &mut Vec<(Rank, usize)>, decoding: StepShape) {
         let has_deadlines = prompts.iter().any(|(rank, _)| self.sequences[rank].slo.first_due.is_some());
-        match self.pace.curve.filter(|_| has_deadlines) {
-            Some(curve) => self.order_by_deadline(prompts, &curve, self.pace.speed(&curve, decoding)),
+        let curve = self.pace.curve.filter(|_| has_deadlines);
+        match &curve {
+            Some(curve) => self.order_by_deadline(prompts, curve, self.pace.speed(curve, decoding)),
             None if self.by_rank_us > 0 => {
                 let overtaken = self.overtaken_prompt(prompts);
                 prompts.sort_by_key(|&(rank, pending)| (!self.sequences[&rank].is_light, Some(rank) != overtaken, pending));
@@ -30,6 +34,10 @@ impl Batch {
             None => {}
         }
         prompts.sort_by_key(|(rank, _)| self.sequences[rank].is_flex());
+
+        if let Some(curve) = &curve {
+            self.let_short_prompts_pass(prompts, curve, self.pace.speed(curve, decoding));
+        }
     }
 
     fn order_by_deadline(&self, prompts: &mut Vec<(Rank, usize)>, curve: &StepCurve, speed: f64) {
@@ -43,6 +51,25 @@ impl Batch {
         let mut order: Vec<_> = prompts.drain(..).zip(sequences).zip(turns).collect();
         order.sort_by_key(|((_, s), turn)| (!s.is_light, !self.has_overdue_turn(s), *turn));
         prompts.extend(order.into_iter().map(|((prompt, _), _)| prompt));
+    }
+
+    /// Under a loose SLO, a chat would otherwise wait for every document before it. Ordering all prompts by size would make more of them late.
+    fn let_short_prompts_pass(&self, prompts: &mut [(Rank, usize)], curve: &StepCurve, speed: f64) {
+        let time_us = |prompt: &Sequence| prompt.prompt_us(curve, prompt.computed) / speed;
+        let first = &self.sequences[&prompts[0].0];
+        let slack_us = first.slo.first_due.map_or(f64::MAX, |due| due.since(self.now) as f64 - time_us(first));
+        let mut spare_us = PASSING_SHARE * time_us(first).min(slack_us);
+
+        let mut passed = 0;
+        for at in 1..prompts.len() {
+            let prompt = &self.sequences[&prompts[at].0];
+            let is_outranked = || prompts[passed..at].iter().any(|(rank, _)| self.sequences[rank].outranks(prompt));
+            if time_us(prompt) <= spare_us && !is_outranked() {
+                spare_us -= time_us(prompt);
+                prompts[passed..=at].rotate_right(1);
+                passed += 1;
+            }
+        }
     }
 
     pub(super) fn has_overdue_turn(&self, prompt: &Sequence) -> bool {
