@@ -44,7 +44,7 @@ fn quick_large_tool_results_hold_nobody_in_a_cache_that_is_half_full() {
 
 #[test]
 fn quick_a_request_moves_from_a_full_node_to_a_free_one() {
-    holds(mixed::full_beside_free, 1);
+    holds(mixed::full_beside_free, 2);
 }
 
 #[test]
