@@ -53,8 +53,9 @@ class NullDevice(unittest.TestCase):
         model = with_head(name, self.enterContext(tempfile.TemporaryDirectory()))
         self.enterContext(mock.patch.dict(os.environ, NULL_DEVICE_COUNTS_DOWNLOADS="1"))
         with null_device.cluster("L4", model, f"{FLAGS} {flags} --tensor-parallel-size={ranks}") as running:
-            # The first request captures the sizes that the warm-up has not.
-            running.complete([5, 6, 7], 24)
+            # A size that the warm-up lacks is captured at its second step, and an answer's last draft is shorter than its others.
+            for first_token in (4, 5):
+                running.complete([first_token, 6, 7], 24)
             before = running.calls()
             running.complete([8, 6, 7], 24)
             self.assertEqual((len(before), running.gpu_check()["verdict"]), (ranks, "ok"))
