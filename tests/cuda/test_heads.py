@@ -53,7 +53,7 @@ class NullDevice(unittest.TestCase):
         model = with_head(name, self.enterContext(tempfile.TemporaryDirectory()))
         self.enterContext(mock.patch.dict(os.environ, NULL_DEVICE_COUNTS_DOWNLOADS="1"))
         with null_device.cluster("L4", model, f"{FLAGS} {flags} --tensor-parallel-size={ranks}") as running:
-            # A size that the warm-up lacks is captured at its second step, and an answer's last draft is shorter than its others.
+            # A size that the warm-up lacks is captured at its second step, and the last draft's comes once an answer.
             for first_token in (4, 5):
                 running.complete([first_token, 6, 7], 24)
             before = running.calls()
