@@ -4,7 +4,7 @@
 
 use millrace_types::ids::Time;
 
-/// The pool waits for writes that take this much longer than computing their blocks twice.
+/// The time that the pool waits for writes beyond what the compute time of their blocks allows.
 pub(super) const SLACK_US: u64 = 2_000_000;
 /// No allocation waits longer, however slow the engine is.
 const WAIT_US_MAX: u64 = 30_000_000;
