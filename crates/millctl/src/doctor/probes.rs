@@ -21,8 +21,10 @@ const PEERS_MIN: usize = 2;
 const PATHS_MAX: usize = 2_000;
 /// Probes that one node sends at once, and that it receives at once.
 const AT_ONCE_MAX: usize = 4;
-/// Probes of a path that is not well.
+/// Probes of a path that is not well, or whose nodes are too busy to tell.
 const TRIES: usize = 3;
+/// A fault counts if so many of them find it, and none finds the path well.
+const FINDINGS_MIN: usize = 2;
 /// Probes in one query.
 const QUERY_MAX: usize = 2_000;
 /// A path is slow below the first rate, and below a tenth of the median of the paths within zones. A probe is too short to tell rates
@@ -105,29 +107,29 @@ impl Probes {
         self.paths.iter().filter_map(|(pair, probe)| Some((pair.clone(), fault(pair, probe)?))).collect()
     }
 
-    /// Probes `paths` with `ask`, and again while they are not well.
+    /// Probes `paths` with `ask`, and again until they are known to be well.
     async fn measure(&mut self, mut paths: Vec<Pair>, mut ask: impl AsyncFnMut(&[Pair]) -> BTreeMap<Pair, PathProbe>) {
+        let mut results = BTreeMap::<Pair, usize>::new();
         for _ in 0..TRIES {
-            self.probe(paths.clone(), &mut ask).await;
+            for wave in waves(paths.clone()) {
+                for (pair, probe) in ask(&wave).await {
+                    *results.entry(pair.clone()).or_default() += 1;
+                    self.paths.insert(pair, probe);
+                }
+            }
             let faults = self.faults();
-            paths.retain(|pair| faults.contains_key(pair));
+            paths.retain(|pair| faults.contains_key(pair) || !self.paths.contains_key(pair));
         }
-        // A path that is slow only beside later results was not probed again, so its rate does not count.
-        let confirmed: BTreeSet<Pair> = paths.into_iter().collect();
-        for pair in self.faults().into_keys().filter(|pair| !confirmed.contains(pair)) {
-            if let Some(PathProbe::Passed { bytes_per_s, .. }) = self.paths.get_mut(&pair) {
-                *bytes_per_s = 0;
-            }
-        }
-    }
 
-    /// Replaces the results of `paths`.
-    async fn probe(&mut self, paths: Vec<Pair>, ask: &mut impl AsyncFnMut(&[Pair]) -> BTreeMap<Pair, PathProbe>) {
-        for wave in waves(paths) {
-            for pair in &wave {
-                self.paths.remove(pair);
+        for pair in self.faults().into_keys() {
+            if !paths.contains(&pair) {
+                // A path that is slow only beside later results was not probed again, so its rate does not count.
+                if let Some(PathProbe::Passed { bytes_per_s, .. }) = self.paths.get_mut(&pair) {
+                    *bytes_per_s = 0;
+                }
+            } else if results[&pair] < FINDINGS_MIN {
+                self.paths.remove(&pair);
             }
-            self.paths.extend(ask(&wave).await);
         }
     }
 }
@@ -283,14 +285,14 @@ pub(super) mod tests {
     }
 
     /// Measures all paths of so many nodes. `result` gets a path, and how often it was probed before.
-    pub async fn measured(nodes: usize, result: impl Fn(&Pair, usize) -> PathProbe) -> Probes {
+    pub async fn measured<R: Into<Option<PathProbe>>>(nodes: usize, result: impl Fn(&Pair, usize) -> R) -> Probes {
         let mut probes = Probes::default();
         let mut tries = BTreeMap::<Pair, usize>::new();
         let ask = async |wave: &[Pair]| {
             let mut results = BTreeMap::new();
             for pair in wave {
                 let before = tries.entry(pair.clone()).or_default();
-                results.insert(pair.clone(), result(pair, *before));
+                results.extend(result(pair, *before).into().map(|probe| (pair.clone(), probe)));
                 *before += 1;
             }
             results
@@ -320,6 +322,21 @@ pub(super) mod tests {
         assert_eq!(stalling.faults(), BTreeMap::new());
         let starved = measured(4, |pair, _| passed(if pair.0 == "d-1" { 0 } else { FAST_BYTES_PER_S })).await;
         assert_eq!((starved.faults(), starved.paths.len()), (BTreeMap::new(), 12));
+    }
+
+    #[tokio::test]
+    async fn a_probe_without_a_result_hides_no_fault_and_confirms_none() {
+        let lost = || PathProbe::DataFailed { reason: "no answer".into() };
+        for special in 0..TRIES {
+            let twice = measured(4, |_, before| (before != special).then(lost)).await;
+            assert_eq!(twice.faults().into_values().collect::<Vec<_>>(), [Fault::DataPort; 12]);
+
+            let once = measured(4, |_, before| (before == special).then(lost)).await;
+            assert_eq!(once.paths, BTreeMap::new());
+
+            let well = measured(4, |_, before| (before == special).then(|| passed(FAST_BYTES_PER_S))).await;
+            assert_eq!((well.faults(), well.paths.len()), (BTreeMap::new(), 12));
+        }
     }
 
     #[tokio::test]

@@ -30,12 +30,13 @@ const ECHO_TIME: Duration = Duration::from_millis(700);
 const DATA_TIME: Duration = STREAM_TIME.saturating_add(Duration::from_secs(1));
 /// The first echo of a target that has too many probes to answer.
 const BUSY: &[u8] = b"busy";
-/// The reason with which a target that lacks CPU time ends a probe.
-const STARVED: &str = "the probe's target lacks CPU time";
-/// A node whose timers have been late by this much during a probe cannot tell its own delays from the path's.
-const LATENESS_MAX: Duration = Duration::from_millis(400);
-/// The length of those timers. A lateness below it does not count.
-const LATENESS_STEP: Duration = Duration::from_millis(20);
+/// The reason with which a target that has stalled ends a probe.
+const STALLED: &str = "the probe's target has stalled";
+/// A node that stalls for this long cannot tell its own delays from the path's. The tightest timeout of a probe leaves a second for
+/// four wake-ups, so shorter delays cannot fail it, however often they occur.
+const STALL_TIME: Duration = Duration::from_millis(250);
+/// The length of the timers that notice a stall.
+const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Runs and answers probes. Clones share the limits.
 #[derive(Clone)]
@@ -57,7 +58,7 @@ impl Probes {
                 let hello = hello.for_purpose(LinkPurpose::Probe);
                 tokio::select! {
                     biased;
-                    () = starved() => None,
+                    () = stalled() => None,
                     path = self.probe(target, &hello) => path,
                 }
             }
@@ -90,7 +91,7 @@ impl Probes {
         }
         let link = receiver.link().clone();
         let path = measure(receiver, deadline).await;
-        link.is_closed().is_none_or(|closed| !closed.reason.contains(STARVED)).then_some(path)
+        link.is_closed().is_none_or(|closed| !closed.reason.contains(STALLED)).then_some(path)
     }
 
     /// Answers the probe of another node until that closes the link.
@@ -109,20 +110,21 @@ impl Probes {
                 () = echo, if permit.is_ok() => {}
                 _ = answer_stream(&link), if permit.is_ok() => {}
                 _ = link.closed() => {}
-                () = starved() => link.close(STARVED),
+                () = stalled() => link.close(STALLED),
             }
         };
         let _ = timeout(PROBE_TIMEOUT, answer).await;
     }
 }
 
-/// Returns once this process has waited for a core for [`LATENESS_MAX`]. The probe then has no result.
-async fn starved() {
-    let mut lateness = Duration::ZERO;
-    while lateness < LATENESS_MAX {
+/// Returns once this process has stalled for [`STALL_TIME`]. The probe then has no result.
+async fn stalled() {
+    loop {
         let began = Instant::now();
-        tokio::time::sleep(LATENESS_STEP).await;
-        lateness += began.elapsed().saturating_sub(2 * LATENESS_STEP);
+        tokio::time::sleep(STALL_CHECK_INTERVAL).await;
+        if began.elapsed() >= STALL_CHECK_INTERVAL + STALL_TIME {
+            return;
+        }
     }
 }
 
