@@ -1,7 +1,8 @@
 //! How tenants and tiers share a node's steps.
 //!
 //! A prompt's chunk lengthens the step of every sequence that decodes beside it. A TPOT SLO bounds that for the sequences that have one.
-//! For the others, the weights do: with equal weights, each other tenant's prompts add at most the time of decoding.
+//! For the others, the weights do: with equal weights, each other tenant's prompts add at most the time of decoding. A flex
+//! prompt adds none.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
@@ -34,21 +35,34 @@ pub(super) struct PromptShare {
 impl PromptShare {
     /// The most tokens, up to `most`, that a prompt may add to the step.
     pub(super) fn tokens_max(&self, prompt: &Sequence, most: usize, weights: &Weights) -> usize {
-        let rivals = self.decoding.iter().filter(|owner| prompt.is_flex() || **owner != prompt.owner);
-
-        // A light tenant is below its share of the cluster.
-        let Some(rival_weight) = rivals.map(|owner| weights.of(*owner)).max().filter(|_| !prompt.is_light) else { return most };
+        let Some(added_share) = self.added_share(prompt, weights) else { return most };
 
         // Under a flood, no step would ever be without prompts.
         let Some(decode_us) = self.decode_us else { return 0 };
 
-        // All decoding sequences share one step, so many tenants' need no more time than the heaviest one's.
-        let others = self.prefilling.iter().filter(|owner| **owner != prompt.owner);
-        let prompts_weight: u64 =
-            if prompt.is_flex() { 0 } else { others.chain([&prompt.owner]).map(|owner| weights.of(*owner)).sum() };
-        let limit_us = decode_us * (1.0 + prompts_weight as f64 / rival_weight as f64);
+        let limit_us = decode_us * (1.0 + added_share);
         let fits = |tokens| tokens == 0 || self.curve.step_us(self.shape.with_chunk(prompt.computed, tokens)) <= limit_us;
         largest(most, fits).max(self.sure_tokens.min(most))
+    }
+
+    /// The time that prompts may add to the step when this one joins them, as a share of the decoding time. `None` for no limit.
+    fn added_share(&self, prompt: &Sequence, weights: &Weights) -> Option<f64> {
+        // Flex work takes no time from others, even if their SLO could spare it.
+        if prompt.is_flex() {
+            return Some(0.0);
+        }
+
+        // A light tenant is below its share of the cluster.
+        if prompt.is_light {
+            return None;
+        }
+
+        // All decoding sequences share one step, so many tenants' need no more time than the heaviest one's.
+        let is_other = |owner: &&Owner| **owner != prompt.owner;
+        let rival_weight = self.decoding.iter().filter(is_other).map(|owner| weights.of(*owner)).max()?;
+        let prefilling = self.prefilling.iter().filter(is_other).chain([&prompt.owner]);
+        let prompts_weight: u64 = prefilling.map(|owner| weights.of(*owner)).sum();
+        Some(prompts_weight as f64 / rival_weight as f64)
     }
 
     pub(super) fn add(&mut self, prompt: &Sequence, tokens: usize) {
@@ -63,12 +77,12 @@ impl Batch {
         self.weights = weights;
     }
 
-    /// `None` if weights limit no prompt beside these decoding sequences.
+    /// `None` if only flex work decodes, which limits no prompt.
     pub(super) fn prompt_share(&self, decoding: &[(Rank, usize)]) -> Option<PromptShare> {
         let curve = self.pace.curve.filter(|_| !planted(Bug::StepsUnshared))?;
-        let sequences = decoding.iter().map(|(rank, _)| &self.sequences[rank]);
-        let owners: BTreeSet<Owner> = sequences.filter(|s| s.slo.tpot_us == 0 && !s.is_flex()).map(|s| s.owner).collect();
-        owners.first()?;
+        let mut sequences = decoding.iter().map(|(rank, _)| &self.sequences[rank]).filter(|s| !s.is_flex()).peekable();
+        sequences.peek()?;
+        let owners: BTreeSet<Owner> = sequences.filter(|s| s.slo.tpot_us == 0).map(|s| s.owner).collect();
 
         // Below the roofline's corner, prompt tokens hide behind the reading of the weights.
         let shape = self.decoding_shape(decoding);
