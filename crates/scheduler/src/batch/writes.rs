@@ -1,7 +1,7 @@
 //! Waits for storage to write the blocks that an allocation would evict.
 //!
 //! A write takes about as long as the read that it makes possible, and far less than computing the blocks again. The node stops
-//! guarding the blocks of a tier that is too slow or silent, or for which one allocation has waited too long.
+//! guarding the blocks of a tier that is too slow or silent, or for which the pool has waited too long.
 
 use millrace_types::ids::BlockHash;
 

@@ -39,8 +39,42 @@ fn a_slow_disk_is_given_up_before_its_rate_is_known() {
 }
 
 #[test]
-fn a_disk_that_keeps_up_with_the_engine_loses_nothing_unless_one_wait_takes_30_s() {
-    assert_eq!(wait_us(&mut awaited_disk(100_000_000), 8, |tick| tick / 100), None);
-    let waited_us = wait_us(&mut awaited_disk(100_000_000), 8, |_| 0).unwrap();
-    assert!((30 * SECOND..31 * SECOND).contains(&waited_us), "{waited_us} µs");
+fn a_pool_that_always_waits_gives_its_disk_up_after_30_s_until_that_has_caught_up() {
+    for ticks_of_a_waiter in [100, u64::MAX] {
+        let mut rig = awaited_disk(100_000_000);
+        let waited_us = wait_us(&mut rig, 8, |tick| tick / ticks_of_a_waiter).unwrap();
+        assert!((30 * SECOND..31 * SECOND).contains(&waited_us), "{waited_us} µs");
+
+        rig.demand = Demand::None;
+        let last = chain(1, 4000)[3999];
+        for _ in 0..50 {
+            write_run(&mut rig);
+            assert!(!rig.store.guards(&last));
+        }
+        while !rig.jobs.is_empty() {
+            write_run(&mut rig);
+        }
+        rig.wait(2 * SECOND);
+        let later = chain(2, 40);
+        rig.compute(&later);
+        assert!(rig.store.guards(&later[39]));
+    }
+}
+
+#[test]
+fn a_pool_that_waits_half_of_the_time_for_a_disk_that_keeps_up_with_the_engine_loses_nothing() {
+    let mut rig = awaited_disk(100_000_000);
+    let last = chain(1, 4000)[3999];
+    for run in 0..200 {
+        rig.demand = if run % 20 < 10 { Demand::Awaited } else { Demand::Soon };
+        write_run(&mut rig);
+        assert!(rig.store.guards(&last), "after {run} runs");
+    }
+}
+
+/// Ends the oldest write after 0.8 s.
+fn write_run(rig: &mut Rig) {
+    rig.wait(8 * TICK_US);
+    rig.jobs.pop_front().expect("a write is in flight");
+    rig.done(Done::WrittenRun(Ok(RUN_BLOCKS)));
 }
