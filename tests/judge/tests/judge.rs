@@ -44,7 +44,7 @@ fn quick_large_tool_results_hold_nobody_in_a_cache_that_is_half_full() {
 
 #[test]
 fn quick_a_request_moves_from_a_full_node_to_a_free_one() {
-    holds(mixed::full_beside_free, 2);
+    holds(mixed::full_beside_free, 6);
 }
 
 #[test]
@@ -112,6 +112,11 @@ mod slow {
     #[test]
     fn a_disk_that_is_a_little_slower_than_prefill_does_not_hold_chats_back() {
         millrace_judge::properties::assert_holds(20013, "a disk");
+    }
+
+    #[test]
+    fn flex_prompts_on_another_node_do_not_slow_agents_to_their_slo() {
+        millrace_judge::properties::assert_holds(40015, "another node");
     }
 
     #[test]

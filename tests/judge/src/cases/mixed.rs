@@ -44,7 +44,7 @@ fn with_prompt(prompt_tokens: u32) -> impl Filter {
     move |record: &crate::outcome::Record| record.prompt_tokens == prompt_tokens
 }
 
-/// A request's prefix is on a node that a long answer fills. The other node would take ten seconds to compute it again.
+/// A request's prefix is on a node that a long answer fills. The other node has computed only short prompts.
 pub fn full_beside_free(seed: u64) -> String {
     let shape = Shape { nodes: 2, blocks: 4096, ..shape(&[1]) };
     let first = Client { shared_tokens: 100_000, ..once(2, 10_000, 16_000) };
@@ -53,7 +53,7 @@ pub fn full_beside_free(seed: u64) -> String {
     let outcome = simulate(seed, &shape, &[crowd(warm_up, 6, &shape), vec![first, second]].concat(), 120);
 
     let ttft_s = outcome.ttft_max_s(with_prompt(125_000));
-    assert!(ttft_s < 50.0, "I30: a request waits for {ttft_s:.0} s beside a free node");
+    assert!(ttft_s < 20.0, "I30: a request waits for {ttft_s:.0} s beside a free node");
     format!("TTFT {ttft_s:.1} s")
 }
 

@@ -8,6 +8,9 @@ const TERMS: usize = StepTimes::TERMS;
 const KEPT: f64 = 0.9995;
 /// Shrinks the terms that the steps so far do not tell apart from the floor or from a prompt's tokens.
 const RIDGE: f64 = 3e-4;
+/// The time of attention is shrunk as if contexts had at least so many tokens. Shorter ones say little about it, and a small error
+/// there is a large one in a long prompt. A node that seemed slow for those would never get one, and so never learn better.
+const ATTENTION_CONTEXT_MIN: f64 = 32_768.0;
 /// Steps between two fits, once there have been that many.
 const REFIT_STEPS: u64 = 32;
 /// The weight of a step in the factor that follows changes of speed, and that factor's bounds. It is a mean of speeds, so one slow
@@ -77,6 +80,10 @@ impl Fit {
         for (term, row) in rows.iter_mut().enumerate() {
             row[term] *= if matches!(term, StepTimes::FLOOR | StepTimes::TOKEN) { 1.0 + 1e-9 } else { 1.0 + RIDGE };
         }
+        let least_pairs = rows[StepTimes::TOKEN][StepTimes::TOKEN] * ATTENTION_CONTEXT_MIN * ATTENTION_CONTEXT_MIN;
+        let pairs = &mut rows[StepTimes::PAIR][StepTimes::PAIR];
+        *pairs += RIDGE * (least_pairs - *pairs).max(0.0);
+
         loop {
             let terms = solve(rows, is_used);
             let share = |term: &usize| terms[*term] * rows[*term][TERMS];
@@ -149,6 +156,24 @@ mod tests {
         assert!(worst_error(&fit, 15.0) < 0.2, "{}", worst_error(&fit, 15.0));
         (0..240).for_each(|_| fit.idle(500_000.0));
         assert!(worst_error(&fit, 1.0) < 0.1, "{}", worst_error(&fit, 1.0));
+    }
+
+    #[test]
+    fn short_prompts_do_not_make_a_long_one_seem_slow_and_one_long_prompt_gives_its_time() {
+        // The last chunk of a prompt also computes logits, for which the fit has no term.
+        let mut fit = Fit::default();
+        for (start, tokens, logits_us) in [(0, 256, 0.0), (256, 256, 700.0)].repeat(500) {
+            let chunk = StepShape::default().with_chunk(start, tokens);
+            fit.add(chunk, true_us(chunk) + logits_us);
+        }
+        let chunk_at = |start| StepShape::default().with_chunk(start, 256);
+        let ratio = |fit: &Fit| fit.curve().step_us(chunk_at(100_000)) / true_us(chunk_at(100_000));
+        assert!(ratio(&fit) < 1.0, "{}", ratio(&fit));
+
+        for start in (0..100_000).step_by(256) {
+            fit.add(chunk_at(start), true_us(chunk_at(start)));
+        }
+        assert!((0.9..1.1).contains(&ratio(&fit)), "{}", ratio(&fit));
     }
 
     #[test]
