@@ -8,9 +8,9 @@ const TERMS: usize = StepTimes::TERMS;
 const KEPT: f64 = 0.9995;
 /// Shrinks the terms that the steps so far do not tell apart from the floor or from a prompt's tokens.
 const RIDGE: f64 = 3e-4;
-/// The time of attention is shrunk as if contexts had at least so many tokens. Shorter ones say little about it, and a small error
+/// A prompt's attention gets no time until a chunk has had this much context. Shorter ones say little about it, and a small error
 /// there is a large one in a long prompt. A node that seemed slow for those would never get one, and so never learn better.
-const ATTENTION_CONTEXT_MIN: f64 = 32_768.0;
+const ATTENTION_CONTEXT_MIN: f64 = 1_024.0;
 /// Steps between two fits, once there have been that many.
 const REFIT_STEPS: u64 = 32;
 /// The weight of a step in the factor that follows changes of speed, and that factor's bounds. It is a mean of speeds, so one slow
@@ -33,6 +33,8 @@ pub(in crate::node) struct Fit {
     /// Of steps without prompts and with them, so that a long run of one kind does not forget the other.
     sums: [Sums; 2],
     fitted: StepCurve,
+    /// The longest mean context of a step's prompt tokens. It fades as the steps do.
+    longest_context: f64,
     /// The moving means of the latest steps' features over their time, and of 1. They tell how far off any fit has been lately.
     recent: [f64; TERMS],
     recent_weight: f64,
@@ -45,9 +47,16 @@ impl Fit {
             row.iter_mut().zip(features.into_iter().chain([1.0])).for_each(|(sum, other)| *sum = *sum * KEPT + feature * other);
         }
         sums.steps += 1;
-        if sums.steps < REFIT_STEPS || sums.steps.is_multiple_of(REFIT_STEPS) {
+        let is_due = sums.steps < REFIT_STEPS || sums.steps.is_multiple_of(REFIT_STEPS);
+
+        let knew_attention = self.knows_attention();
+        if shape.prompt_tokens > 0.0 {
+            self.longest_context = (KEPT * self.longest_context).max(shape.pairs / shape.prompt_tokens);
+        }
+        if is_due || self.knows_attention() != knew_attention {
             self.refit();
         }
+
         let fitted_us = self.fitted.step_us(shape).max(1.0);
         let counted_us = elapsed_us.max(fitted_us / FASTER_MAX);
         for (mean, feature) in self.recent.iter_mut().zip(shape.features()) {
@@ -72,18 +81,19 @@ impl Fit {
         [0, 1].map(|kind| self.sums[kind].steps > 0)
     }
 
+    fn knows_attention(&self) -> bool {
+        self.longest_context >= ATTENTION_CONTEXT_MIN
+    }
+
     fn refit(&mut self) {
         let mut rows = self.sums[0].rows;
         rows.as_flattened_mut().iter_mut().zip(self.sums[1].rows.as_flattened()).for_each(|(sum, other)| *sum += other);
         let mut is_used: [bool; TERMS] = core::array::from_fn(|term| rows[term][term] > 0.0);
         is_used[StepTimes::FLOOR] = self.knows()[0];
+        is_used[StepTimes::PAIR] = self.knows_attention();
         for (term, row) in rows.iter_mut().enumerate() {
             row[term] *= if matches!(term, StepTimes::FLOOR | StepTimes::TOKEN) { 1.0 + 1e-9 } else { 1.0 + RIDGE };
         }
-        let least_pairs = rows[StepTimes::TOKEN][StepTimes::TOKEN] * ATTENTION_CONTEXT_MIN * ATTENTION_CONTEXT_MIN;
-        let pairs = &mut rows[StepTimes::PAIR][StepTimes::PAIR];
-        *pairs += RIDGE * (least_pairs - *pairs).max(0.0);
-
         loop {
             let terms = solve(rows, is_used);
             let share = |term: &usize| terms[*term] * rows[*term][TERMS];
