@@ -32,9 +32,9 @@ const DATA_TIME: Duration = STREAM_TIME.saturating_add(Duration::from_secs(1));
 const BUSY: &[u8] = b"busy";
 /// The reason with which a target that has stalled ends a probe.
 const STALLED: &str = "the probe's target has stalled";
-/// A node that stalls for this long cannot tell its own delays from the path's. The tightest timeout of a probe leaves a second for
-/// four wake-ups, so shorter delays cannot fail it, however often they occur.
-const STALL_TIME: Duration = Duration::from_millis(250);
+/// A node that stalls for this long cannot tell its own delays from the path's. It is half of what the tightest timeout of a probe
+/// leaves. Shorter delays do not add up, or a busy host would never have a result.
+const STALL_TIME: Duration = Duration::from_millis(500);
 /// The length of the timers that notice a stall.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
