@@ -229,7 +229,10 @@ impl Base {
         self.read_rate.add(rated_bytes, self.jobs.reads.end(now));
         for read in reads.iter().filter(|read| read.is_intact()) {
             self.jobs.reads.failures = 0;
-            self.load.read_bytes += self.sizes.read_bytes(read);
+            let bytes = self.sizes.read_bytes(read);
+            self.load.read_bytes += bytes;
+            let blocks = (bytes as f64 / self.sizes.bare().max(1) as f64).min(1.0);
+            self.pace.budget.earn((blocks * self.block_compute_ns as f64 / 1e3) as u64);
         }
 
         for read in reads {

@@ -6,8 +6,10 @@ use millrace_types::ids::Time;
 
 /// The time that the pool waits for writes beyond what the compute time of their blocks allows.
 pub(super) const SLACK_US: u64 = 2_000_000;
-/// The most by which the time of waiting may exceed the time without, however slow the engine is.
-const WAIT_US_MAX: u64 = 30_000_000;
+/// The most waiting time that a pool can save up, however slow the engine is.
+const BUDGET_US_MAX: u64 = 30_000_000;
+/// The pool may wait for one part in so many of its time, even if nothing is ever read.
+const FREE_ONE_IN: u64 = 32;
 
 /// The wait of one allocation.
 #[derive(Debug)]
@@ -35,31 +37,36 @@ impl Wait {
     }
 }
 
-/// Notices a pool that waits most of the time. Its storage is then slower than its blocks arrive, even if it is faster than the
-/// engine: a decode node receives the KV of several prefill nodes.
+/// The time for which the pool may still wait. Reads earn it, by the compute time that they save.
+///
+/// Waits that are each short enough can still take most of the time: a decode node receives KV faster than its engine computes it.
 #[derive(Debug, Default)]
-pub(super) struct Overload {
-    /// The time of waiting, less the time without.
-    excess_us: u64,
-    /// When the pool was last looked at, and whether it waited.
-    last_seen: Time,
-    was_waiting: bool,
+pub(super) struct Budget {
+    spent_us: u64,
+    /// It has run out, and has not regained [`SLACK_US`] since.
+    is_spent: bool,
+    /// The time up to which it is settled, and whether the pool has waited since.
+    settled: Time,
+    is_waiting: bool,
 }
 
-impl Overload {
-    /// Whether the pool should stop waiting. That lasts until storage has caught up, or the next wait would begin at once.
-    pub fn update(&mut self, now: Time, is_waiting: bool, has_caught_up: bool) -> bool {
-        let passed_us = now.since(self.last_seen);
-        if self.excess_us > WAIT_US_MAX {
-            self.excess_us = if has_caught_up { 0 } else { self.excess_us };
-        } else if self.was_waiting {
-            self.excess_us += passed_us;
-        } else {
-            self.excess_us = self.excess_us.saturating_sub(passed_us);
-        }
+impl Budget {
+    pub const fn earn(&mut self, us: u64) {
+        self.spent_us = self.spent_us.saturating_sub(us);
+    }
 
-        self.last_seen = now;
-        self.was_waiting = is_waiting;
-        self.excess_us > WAIT_US_MAX
+    /// Settles the time since the last call. Returns whether the pool may wait.
+    pub fn allows_waiting(&mut self, now: Time, is_waiting: bool) -> bool {
+        if self.is_waiting {
+            self.spent_us = (self.spent_us + now.since(self.settled)).min(BUDGET_US_MAX);
+        } else {
+            self.earn((now.0 / FREE_ONE_IN).saturating_sub(self.settled.0 / FREE_ONE_IN));
+        }
+        self.settled = now;
+
+        let needed_us = if self.is_spent { SLACK_US } else { 0 };
+        self.is_spent = self.spent_us + needed_us >= BUDGET_US_MAX;
+        self.is_waiting = is_waiting && !self.is_spent;
+        !self.is_spent
     }
 }

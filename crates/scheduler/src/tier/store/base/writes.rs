@@ -6,7 +6,7 @@ use alloc::sync::Arc;
 
 use millrace_types::ids::{BlockHash, Slot, Time};
 
-use super::wait::{Overload, SLACK_US, Wait};
+use super::wait::{Budget, SLACK_US, Wait};
 use super::{Base, RETRY_US_MIN};
 use crate::tier::run::RunWrite;
 use crate::tier::store::jobs::Write;
@@ -37,7 +37,7 @@ pub(super) struct WritePace {
     silent_since: Option<Time>,
     /// `None` while no allocation waits for this tier.
     wait: Option<Wait>,
-    overload: Overload,
+    pub budget: Budget,
     unguarded_until: Time,
 }
 
@@ -48,7 +48,7 @@ impl WritePace {
             rate: Rate::default(),
             silent_since: None,
             wait: None,
-            overload: Overload::default(),
+            budget: Budget::default(),
             unguarded_until: Time(0),
         }
     }
@@ -176,8 +176,8 @@ impl Base {
         }
         let running_blocks = self.jobs.blocks_of_oldest_writes(RUNNING_WRITES);
         let is_late = self.pace.wait.as_ref().is_some_and(|wait| wait.is_too_long(now, running_blocks, self.block_compute_ns));
-        let is_overloaded = self.pace.overload.update(now, self.pace.wait.is_some(), write_us <= SLACK_US);
-        if is_silent || is_slow || is_late || is_overloaded {
+        let has_budget = self.pace.budget.allows_waiting(now, self.guards && self.pace.wait.is_some());
+        if is_silent || is_slow || is_late || !has_budget {
             self.pace.unguarded_until = now.after(UNGUARDED_US_MIN);
         }
         self.set_guard(self.is_up() && now >= self.pace.unguarded_until);

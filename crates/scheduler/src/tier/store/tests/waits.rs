@@ -39,7 +39,7 @@ fn a_slow_disk_is_given_up_before_its_rate_is_known() {
 }
 
 #[test]
-fn a_pool_that_always_waits_gives_its_disk_up_after_30_s_until_that_has_caught_up() {
+fn a_disk_that_nobody_reads_is_awaited_for_30_s_and_again_after_a_minute() {
     for ticks_of_a_waiter in [100, u64::MAX] {
         let mut rig = awaited_disk(100_000_000);
         let waited_us = wait_us(&mut rig, 8, |tick| tick / ticks_of_a_waiter).unwrap();
@@ -47,28 +47,26 @@ fn a_pool_that_always_waits_gives_its_disk_up_after_30_s_until_that_has_caught_u
 
         rig.demand = Demand::None;
         let last = chain(1, 4000)[3999];
-        for _ in 0..50 {
+        let is_guarded = |_: &u64| {
             write_run(&mut rig);
-            assert!(!rig.store.guards(&last));
-        }
-        while !rig.jobs.is_empty() {
-            write_run(&mut rig);
-        }
-        rig.wait(2 * SECOND);
-        let later = chain(2, 40);
-        rig.compute(&later);
-        assert!(rig.store.guards(&later[39]));
+            rig.store.guards(&last)
+        };
+        let unguarded_us = 8 * TICK_US * (1..200).find(is_guarded).unwrap();
+        assert!((60 * SECOND..70 * SECOND).contains(&unguarded_us), "{unguarded_us} µs");
     }
 }
 
 #[test]
-fn a_pool_that_waits_half_of_the_time_for_a_disk_that_keeps_up_with_the_engine_loses_nothing() {
+fn a_disk_whose_reads_save_the_time_of_waiting_loses_nothing() {
     let mut rig = awaited_disk(100_000_000);
-    let last = chain(1, 4000)[3999];
+    let blocks = chain(1, 4000);
     for run in 0..200 {
-        rig.demand = if run % 20 < 10 { Demand::Awaited } else { Demand::Soon };
+        rig.waiter = Some(run);
         write_run(&mut rig);
-        assert!(rig.store.guards(&last), "after {run} runs");
+        for block in 0..RUN_BLOCKS {
+            rig.read(&blocks, block, Read::Hit);
+        }
+        assert!(rig.store.guards(&blocks[3999]), "after {run} runs");
     }
 }
 
