@@ -27,6 +27,8 @@ pub struct ReadPlan {
     pub(crate) holder: Option<(NodeId, u32)>,
     /// That node's measured time to compute a token of those blocks; 0 if it has none.
     holder_ns_per_token: u64,
+    /// The decode node's disk has blocks of the prompt, but the KV transfer brings them faster.
+    decode_skips_disk: bool,
 }
 
 /// The nodes among which a draining one chooses.
@@ -181,6 +183,7 @@ impl ReadPlan {
             reach: Some(own),
             holder,
             holder_ns_per_token: holder.and_then(ns_per_token).unwrap_or(0),
+            decode_skips_disk: decision.decode.and_then(reach).is_some_and(|reach| reach.skips_disk),
             decode_percent: decode_percent(prefill, decode, decision.decode_speed.send_bytes_per_s, bytes.into()),
             queued_bytes: [queued(Some(prefill)), queued(decode)],
         }
@@ -199,6 +202,8 @@ impl ReadPlan {
             holder: self.holder.and_then(|(holder, blocks)| Some((source(cluster, holder)?, blocks))),
             compute_ns_per_token: self.holder_ns_per_token,
             decode_percent: self.decode_percent.unwrap_or(0),
+            prefill_skips_disk: self.reach.is_some_and(|reach| reach.skips_disk),
+            decode_skips_disk: self.decode_skips_disk,
             ..Reads::default()
         }
     }

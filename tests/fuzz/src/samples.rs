@@ -290,8 +290,13 @@ fn sharing_frames(ticket: &Ticket) -> [Frame; 4] {
     use millrace_types::message::{Charge, Lack, QueueReport, Reservation, Standing, TenantWork};
     let owner = ticket.tenant_key.owner();
     let standing = Standing { owner, is_flex: true, usage_ns: 1, priority: -1, waited_us: 5 };
-    let reservation =
-        Reservation { request: ticket.attempt.request, standing, lack: Lack::StepTime, blocks: 2, passed_permille: 8 };
+    let reservation = Reservation {
+        request: ticket.attempt.request,
+        standing,
+        lack: Lack::StepTime,
+        blocks: 2,
+        passed: Passed { all_permille: 8, small_permille: 1 },
+    };
     let charge = Charge { owner, is_flex: false, engine_us: -3 };
 
     let from_gateway = QueueReport {
@@ -397,6 +402,8 @@ fn fetch_frames(ticket: &Ticket, token: &ScoredToken) -> [Frame; 2] {
     let mut assignment = Assignment::new(ticket.clone());
     assignment.options.reads.may_return = true;
     assignment.options.reads.compute_ns_per_token = 40_000;
+    assignment.options.reads.prefill_skips_disk = true;
+    assignment.options.reads.decode_skips_disk = true;
     let mut scored = token.clone();
     scored.load_waits = millrace_types::message::LoadWaits::new(7, 9);
     [Frame::Assignment(assignment), Frame::ScoredToken(scored)]

@@ -115,6 +115,18 @@ mod slow {
     }
 
     #[test]
+    fn a_slow_disk_is_not_read_for_what_another_node_has_in_memory() {
+        millrace_judge::properties::assert_holds(50019, "a disk");
+    }
+
+    #[test]
+    fn a_small_request_passes_reservations_in_a_pool_that_large_ones_fill() {
+        for seed in [30032, 50037, 50048] {
+            millrace_judge::properties::assert_holds(seed, "a small request");
+        }
+    }
+
+    #[test]
     fn flex_prompts_on_another_node_do_not_slow_agents_to_their_slo() {
         millrace_judge::properties::assert_holds(40015, "another node");
     }

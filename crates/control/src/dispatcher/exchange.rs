@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use millrace_cluster::cluster::Node;
 use millrace_types::ids::NodeId;
-use millrace_types::message::{CacheUse, Charge, Frame, NodeReport, QueueReport, QueuedTurn, Reservation, TenantWork};
+use millrace_types::message::{CacheUse, Charge, Frame, NodeReport, Passed, QueueReport, QueuedTurn, Reservation, TenantWork};
 
 use super::price::Prices;
 use super::{Context, Dispatcher, UPDATE_INTERVAL};
@@ -135,7 +135,7 @@ impl Dispatcher {
             standing: self.standing(cx.now, &self.waiting[&request]),
             lack: obstacle.lack,
             blocks: obstacle.blocks,
-            passed_permille: 0,
+            passed: Passed::default(),
         });
         cx.gateway.nodes.send_frame(&node.name, node.epoch, Frame::QueueReport(report));
     }

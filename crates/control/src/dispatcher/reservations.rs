@@ -2,7 +2,7 @@
 //!
 //! On each node, the foremost waiting request of each gateway reserves what it lacks. Others pass it freely while the sequences that
 //! arrived before it leave too little space. Once it would fit but for those that came later, the requests behind it see the node
-//! as if it had started. No answer's length is predicted.
+//! as if it had started. For a small request, only the small ones among those count. No answer's length is predicted.
 
 use std::collections::BTreeMap;
 
@@ -20,6 +20,14 @@ pub(super) struct Reservations {
     told: BTreeMap<NodeId, RequestId>,
     /// What each node has last reported, for all gateways.
     reported: BTreeMap<NodeId, Vec<Reservation>>,
+}
+
+/// A request that tries to start.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Passer {
+    pub id: RequestId,
+    pub standing: Standing,
+    pub prompt_blocks: usize,
 }
 
 /// Whether one waiting request goes before another.
@@ -78,7 +86,7 @@ impl Reservations {
     }
 
     /// Adds to a node what a request must leave free there.
-    pub fn apply(&self, id: RequestId, standing: &Standing, node: &mut Candidate, standing_of: impl Fn(RequestId) -> Standing) {
+    pub fn apply(&self, passer: &Passer, node: &mut Candidate, standing_of: impl Fn(RequestId) -> Standing) {
         if planted(Bug::ReservationIgnored) {
             return;
         }
@@ -86,34 +94,41 @@ impl Reservations {
 
         // The node's copy of this gateway's reservation may be old, but says what has passed it.
         let own = self.own.get(&node.view.node).map(|&(request, Obstacle { lack, blocks, .. })| {
-            let passed_permille = reported.iter().find(|other| other.request == request).map_or(0, |other| other.passed_permille);
-            Reservation { request, standing: standing_of(request), lack, blocks, passed_permille }
+            let passed = reported.iter().find(|other| other.request == request).map(|other| other.passed).unwrap_or_default();
+            Reservation { request, standing: standing_of(request), lack, blocks, passed }
         });
         let is_remote = |other: &Reservation| own.is_none_or(|own| own.request != other.request);
         let remote = reported.iter().copied().filter(|other| is_remote(other) && !planted(Bug::ReservationsLocal));
 
         for other in remote.chain(own) {
-            if other.request != id && precedes(&other.standing, standing) {
-                bind(&other, standing, node);
+            if other.request != passer.id && precedes(&other.standing, &passer.standing) {
+                bind(&other, passer, node);
             }
         }
     }
 }
 
 /// Makes a request that stands behind a reservation leave what that needs.
-fn bind(reservation: &Reservation, passer: &Standing, node: &mut Candidate) {
+fn bind(reservation: &Reservation, passer: &Passer, node: &mut Candidate) {
     let Some(work) = &node.work else { return };
+    let is_same_tier = passer.standing.is_flex == reservation.standing.is_flex;
     if reservation.lack == Lack::PrefillTime {
         // A tenant's own short prompts run beside its long ones, and cost them little.
-        node.reserved.has_prompt |= (reservation.standing.owner, reservation.standing.is_flex) != (passer.owner, passer.is_flex);
+        node.reserved.has_prompt |= !is_same_tier || passer.standing.owner != reservation.standing.owner;
         return;
     }
 
+    // To hold a small request gains nothing while large ones have the blocks. Those are held, so they leave in time.
+    let is_small = reservation.lack == Lack::Blocks && reservation.is_small(passer.prompt_blocks);
+    let passed_permille = if is_small { reservation.passed.small_permille } else { reservation.passed.all_permille };
+
+    // A node keeps a block free for the growth of each sequence.
+    let taken_blocks = u64::from(work.used_blocks) + u64::from(work.sequences);
+    let other_blocks = taken_blocks * u64::from(1000u32.saturating_sub(passed_permille)) / 1000;
+    let would_fit = other_blocks + u64::from(reservation.blocks) <= node.view.load.total_blocks.into();
+
     // The flex tier would be preempted at once, so it passes nobody.
-    let may_pass = passer.is_flex == reservation.standing.is_flex && !planted(Bug::ReservedTooEarly);
-    let earlier_blocks = u64::from(work.used_blocks) * u64::from(1000u32.saturating_sub(reservation.passed_permille)) / 1000;
-    let would_fit = earlier_blocks + u64::from(reservation.blocks) <= node.view.load.total_blocks.into();
-    if may_pass && !would_fit {
+    if is_same_tier && !would_fit && !planted(Bug::ReservedTooEarly) {
         return;
     }
 

@@ -12,6 +12,7 @@ use millrace_types::planted::{Bug, planted};
 
 use super::accounts::AccountId;
 use super::price::Prices;
+use super::reservations::Passer;
 use super::{Context, Dispatcher, Placed, UPDATE_INTERVAL, Verdict, Waiter};
 use crate::place::{Chosen, Deferral, NotNow, Terms};
 use crate::route::{Candidate, NoPlace};
@@ -126,7 +127,8 @@ impl Dispatcher {
     fn route(&self, cx: Context, waiter: &Waiter) -> (Result<Chosen, NotNow>, Vec<NodeId>) {
         let (applicant, id) = (&waiter.applicant, waiter.applicant.attempt.request);
         let router = cx.gateway.bound_for(cx.served, applicant);
-        let standing = self.standing(cx.now, waiter);
+        let prompt_blocks = applicant.spec.tokens.len().div_ceil(applicant.model.layout.block_tokens.into());
+        let passer = Passer { id, standing: self.standing(cx.now, waiter), prompt_blocks };
         let terms = Terms {
             turn: self.requests[&id].turn.as_ref(),
             waited: waiter.waited_beside_free,
@@ -143,7 +145,7 @@ impl Dispatcher {
                 light_on.push(node.view.node);
             }
             outranks_any |= node.tenants.iter().any(|part| self.outranks(waiter, part));
-            self.reservations.apply(id, &standing, node, |holder| self.standing(cx.now, &self.waiting[&holder]));
+            self.reservations.apply(&passer, node, |holder| self.standing(cx.now, &self.waiting[&holder]));
         });
         if !outranks_any || !matches!(found, Err(NotNow::Deferred(_) | NotNow::Refused(NoPlace::Overloaded { .. }))) {
             return (found, light_on);
@@ -152,7 +154,7 @@ impl Dispatcher {
         // The work that it outranks counts as free, and its node will preempt that.
         let found = router.choose(cx.now, cx.cluster, applicant, terms, &mut |node| {
             self.leave_out_outranked(waiter, node);
-            self.reservations.apply(id, &standing, node, |holder| self.standing(cx.now, &self.waiting[&holder]));
+            self.reservations.apply(&passer, node, |holder| self.standing(cx.now, &self.waiting[&holder]));
         });
         (found, light_on)
     }

@@ -6,7 +6,8 @@
 //! ```
 //! Each is used unless computing the same blocks is clearly faster. Queued reads add to the predicted time but not to that comparison,
 //! because prompts that are computed instead would queue for the engine. A holder's disk is held to the same rule as a node's own: a disk
-//! that the router avoids is not measured again, so a stricter rule would let one slow moment keep it unread.
+//! that the router avoids is not measured again, so a stricter rule would let one slow moment keep it unread. A node skips its own disk
+//! if a holder in its zone sends the same blocks clearly faster.
 //!
 //! Shared storage has the same blocks for every node, but each has its own read queue. [`decode_percent`] divides a read between
 //! the two nodes of a plan, which is priced by the time that both paths take (DualPath, arXiv 2602.21548, section 6).
@@ -60,6 +61,8 @@ pub struct Reach {
     pub memory_blocks: u32,
     /// The blocks after those that it reads from its disk.
     pub disk_blocks: u32,
+    /// Its disk has some of the blocks that it fetches, but is slower.
+    pub skips_disk: bool,
     /// The blocks after those that it fetches.
     pub peer_blocks: u32,
     /// The blocks after those that are probably on shared storage; see [`Self::with_shared`].
@@ -191,11 +194,28 @@ impl<'a> Store<'a> {
     }
 
     fn reach(&self, ask: &Ask, holder: Option<&Self>) -> Reach {
+        let read = self.reach_with(ask, holder, self.node.prefix_blocks);
+        if read.disk_blocks == 0 || holder.is_none_or(|holder| holder.zone.index() != self.zone.index()) {
+            return read;
+        }
+
+        let fetched = self.reach_with(ask, holder, 0);
+        if fetched.blocks() < read.blocks() || is_worth_reading(read.load_us, fetched.load_us) {
+            return read;
+        }
+
+        // Those blocks are no further copy, so they must not cost more than reading them.
+        let copy_us = fetched.copy_us.min((read.load_us + read.copy_us).saturating_sub(fetched.load_us));
+        Reach { skips_disk: true, copy_us, ..fetched }
+    }
+
+    /// The reach if it may read the blocks before `disk_end` from its disk.
+    fn reach_with(&self, ask: &Ask, holder: Option<&Self>, disk_end: u32) -> Reach {
         // The last token is always computed.
         let blocks_max = ask.tokens.saturating_sub(1) / ask.block_tokens.max(1);
         let memory_blocks = self.tiers.memory_blocks.min(self.node.prefix_blocks);
         let mut reach = Reach { node: self.node.node, memory_blocks, ..Reach::default() };
-        let own = self.node.prefix_blocks.min(blocks_max).max(memory_blocks);
+        let own = disk_end.min(blocks_max).max(memory_blocks);
         let read = self.disk_read(ask, 0, own);
         let (load_us, recompute_us) = (read.total_us(), self.compute_us(ask, memory_blocks, own));
         if is_worth_reading(read.own_us, recompute_us) {

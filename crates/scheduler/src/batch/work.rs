@@ -6,7 +6,7 @@ use core::cmp::Reverse;
 
 use millrace_types::identity::Owner;
 use millrace_types::ids::Time;
-use millrace_types::message::{StepCurve, TenantWork, Work};
+use millrace_types::message::{Passed, Reservation, StepCurve, TenantWork, Work};
 
 use super::Batch;
 use super::sequence::{Phase, Sequence};
@@ -78,16 +78,22 @@ impl Batch {
         (work, parts)
     }
 
-    /// The share of the sequences' blocks that belongs to requests which reached their gateways after that time.
-    pub(crate) fn passed_permille(&self, requested: Time) -> u32 {
-        let (mut passed_blocks, mut all_blocks) = (0, 0);
+    /// What has passed a reservation, whose request reached its gateway at that time.
+    pub(crate) fn passed(&self, reservation: &Reservation, requested: Time) -> Passed {
+        let (mut used_blocks, mut passed_blocks, mut small_blocks) = (0, 0, 0);
         for sequence in self.reported().filter(|s| !s.is_flex()) {
+            used_blocks += sequence.blocks();
             if sequence.slo.requested > requested {
                 passed_blocks += sequence.blocks();
+                if reservation.is_small(sequence.prompt_tokens.div_ceil(sequence.block_tokens)) {
+                    small_blocks += sequence.blocks();
+                }
             }
-            all_blocks += sequence.blocks();
         }
-        (1000 * passed_blocks).div_ceil(all_blocks.max(1)) as u32
+
+        let [all_permille, small_permille] =
+            [passed_blocks, small_blocks].map(|blocks| (1000 * blocks).div_ceil(used_blocks.max(1)) as u32);
+        Passed { all_permille, small_permille }
     }
 
     fn reported(&self) -> impl Iterator<Item = &Sequence> {

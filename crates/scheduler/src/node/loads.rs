@@ -351,6 +351,7 @@ impl Loader<'_> {
         let holder_end = self.loads.loaded.get(&attempt).and_then(|report| report.holder_end).unwrap_or(usize::MAX);
         sources.holder = holder.map(|(source, blocks)| (Holder::Unlinked(source), holder_end.min(blocks as usize)));
         sources.may_return = reads.may_return && self.cx.batch.awaits_first_token(attempt);
+        sources.is_disk_slower = reads.prefill_skips_disk;
         sources.holder_ns_per_token = reads.compute_ns_per_token;
         sources.decode = decode.map(|source| (Holder::Unlinked(source), reads.decode_percent.min(100).into()));
         if self.loads.loaded.get(&attempt).is_some_and(|report| report.holder_listed.is_some()) {

@@ -39,7 +39,8 @@ impl Node {
             // The sender has lost its first link.
             return (preload.link, preload.open) = (link, open);
         }
-        let may_load = self.preloads.len() < PRELOADS_MAX && !self.gateways.contains_key(&attempt);
+        let is_disk_slower = open.assignment.options.reads.decode_skips_disk;
+        let may_load = self.preloads.len() < PRELOADS_MAX && !self.gateways.contains_key(&attempt) && !is_disk_slower;
         let Some(disk) = self.stores.disk().filter(|_| may_load && self.refusal(&open).is_none()) else {
             return self.reserve(link, open);
         };

@@ -131,7 +131,7 @@ impl Node {
             if self.now.since(heard) < QueueReport::LEASE_US {
                 let requested = Time(heard.0.saturating_sub(reservation.standing.waited_us));
                 reservation.standing.waited_us = reservation.standing.waited_us.saturating_add(self.now.since(heard));
-                reservation.passed_permille = self.batch.passed_permille(requested);
+                reservation.passed = self.batch.passed(&reservation, requested);
                 all.push(reservation);
             }
         }

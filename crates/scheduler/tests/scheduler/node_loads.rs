@@ -203,6 +203,25 @@ fn a_load_ends_at_a_block_that_its_disk_has_deleted_since_the_plan() {
 }
 
 #[test]
+fn a_node_that_is_told_to_skip_its_disk_reads_it_only_if_the_fetch_falls_short() {
+    for (skips_disk, is_cut) in [(false, false), (true, false), (true, true)] {
+        let mut rig = with_runs(ASKER, &written_runs(MEDIUM), 1_024);
+        rig.compute(HOLDER, TOPIC, MEDIUM);
+        if is_cut {
+            rig.cut(u64::MAX);
+        }
+        let mut turn = rig.fetching_turn(TOPIC, MEDIUM);
+        turn.options.reads.prefill_skips_disk = skips_disk;
+        turn.options.reads.may_return = true;
+
+        let outcome = rig.run(turn);
+        assert!(outcome.computed_tokens == 0 && outcome.failure.is_none(), "{skips_disk} {is_cut}: {outcome:?}");
+        assert_eq!(rig.network.sent_pages > 0, skips_disk && !is_cut);
+        rig.assert_idle();
+    }
+}
+
+#[test]
 fn a_holder_that_serves_no_fetches_is_busy() {
     let mut rig = Rig::new(Spec::default(), Spec { has_tiers: false, ..Spec::default() });
     rig.compute(HOLDER, TOPIC, SHORT);

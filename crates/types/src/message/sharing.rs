@@ -50,8 +50,25 @@ pub struct Reservation {
     pub lack: Lack,
     /// The KV blocks that the request needs.
     pub blocks: u32,
-    /// Set by the node: the share of its used blocks that belongs to requests which arrived later, in thousandths.
-    pub passed_permille: u32,
+    /// Set by the node.
+    pub passed: Passed,
+}
+
+impl Reservation {
+    /// Whether a prompt of so many blocks is small beside the reserving request.
+    #[must_use]
+    pub const fn is_small(&self, prompt_blocks: usize) -> bool {
+        const SMALL_ONE_IN: u32 = 8;
+        prompt_blocks <= self.blocks.div_ceil(SMALL_ONE_IN) as usize
+    }
+}
+
+/// The shares of a node's used blocks that belong to requests which arrived after a reserving one, in thousandths.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Passed {
+    pub all_permille: u32,
+    /// The part of those whose prompts are [small](Reservation::is_small).
+    pub small_permille: u32,
 }
 
 /// From a gateway to a node.

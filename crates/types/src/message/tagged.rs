@@ -67,6 +67,8 @@ tables! {
         180 optional: breakpoints,
         190 optional: reads.may_return,
         191 optional: reads.compute_ns_per_token,
+        193 optional: reads.prefill_skips_disk,
+        194 optional: reads.decode_skips_disk,
         224 required: logits.processed_logprobs,
     }
     Assignment includes options, unsupported {

@@ -174,6 +174,10 @@ pub struct Reads {
     pub may_return: bool,
     /// The holder's time to compute a token of those blocks, for a node that has not measured its own; 0 if it is not known.
     pub compute_ns_per_token: u64,
+    /// The prefill node asks the holder before it reads its own disk, which is slower.
+    pub prefill_skips_disk: bool,
+    /// The decode node takes in the KV transfer what its slower disk has too.
+    pub decode_skips_disk: bool,
 }
 
 /// Asks a node for blocks `from..` of a chain. They arrive as KV streams that name `id` and `generation`.

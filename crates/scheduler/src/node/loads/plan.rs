@@ -50,6 +50,7 @@ impl Loader<'_> {
         let hashes = &load.chain.names[..end];
         let mut plan = Plan { unplanned: load.have..end, ..Plan::default() };
         let on_disk = match load.purpose {
+            Purpose::Sequence if load.sources.prefers_holder(load.have) => 0,
             Purpose::Sequence => self.stores.usable_on_disk(self.cx.geometry, hashes, load.have, self.reach_without_disk(load)),
             Purpose::Copy => 0,
             _ => self.stores.disk().map_or(0, |disk| disk.extent(hashes, load.have).end),

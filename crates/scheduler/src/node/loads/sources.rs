@@ -127,6 +127,8 @@ pub(in crate::node) struct Sources {
     pub(super) may_return: bool,
     /// See [`Reads::compute_ns_per_token`](millrace_types::message::Reads::compute_ns_per_token).
     pub(super) holder_ns_per_token: u64,
+    /// See [`Reads::prefill_skips_disk`](millrace_types::message::Reads::prefill_skips_disk).
+    pub(super) is_disk_slower: bool,
     /// With its share of the reads from shared storage, in percent.
     pub decode: Option<(Holder, usize)>,
     /// The link of the holder, once it has delivered blocks.
@@ -152,6 +154,12 @@ impl Sources {
         if let Some((_, end)) = &mut self.holder {
             self.holder_listed.get_or_insert(core::mem::replace(end, usize::MAX));
         }
+    }
+
+    /// Whether the holder goes before the node's own disk for the blocks from `from` on. It does so only until it falls short.
+    pub(super) fn prefers_holder(&self, from: usize) -> bool {
+        let has_blocks = self.holder.as_ref().is_some_and(|(_, end)| *end > from);
+        self.is_disk_slower && has_blocks && !self.setbacks.contains_key(&Path::Peer)
     }
 
     /// Whether a load may ask a source for the blocks from `from` on.
