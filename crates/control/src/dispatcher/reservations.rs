@@ -2,7 +2,8 @@
 //!
 //! On each node, the foremost waiting request of each gateway reserves what it lacks. Others pass it freely while the sequences that
 //! arrived before it leave too little space. Once it would fit but for those that came later, the requests behind it see the node
-//! as if it had started. For a small request, only the small ones among those count. No answer's length is predicted.
+//! as if it had started. For its own tenant's small requests, only the small ones among those count.
+//! No answer's length is predicted.
 
 use std::collections::BTreeMap;
 
@@ -112,14 +113,16 @@ impl Reservations {
 fn bind(reservation: &Reservation, passer: &Passer, node: &mut Candidate) {
     let Some(work) = &node.work else { return };
     let is_same_tier = passer.standing.is_flex == reservation.standing.is_flex;
+    let is_same_tenant = is_same_tier && passer.standing.owner == reservation.standing.owner;
     if reservation.lack == Lack::PrefillTime {
         // A tenant's own short prompts run beside its long ones, and cost them little.
-        node.reserved.has_prompt |= !is_same_tier || passer.standing.owner != reservation.standing.owner;
+        node.reserved.has_prompt |= !is_same_tenant;
         return;
     }
 
     // To hold a small request gains nothing while large ones have the blocks. Those are held, so they leave in time.
-    let is_small = reservation.lack == Lack::Blocks && reservation.is_small(passer.prompt_blocks);
+    // Another tenant's small requests are held too, or it would get more than its weight.
+    let is_small = is_same_tenant && reservation.lack == Lack::Blocks && reservation.is_small(passer.prompt_blocks);
     let passed_permille = if is_small { reservation.passed.small_permille } else { reservation.passed.all_permille };
 
     // A node keeps a block free for the growth of each sequence.
