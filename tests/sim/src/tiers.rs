@@ -140,6 +140,8 @@ struct World {
     hosts: [Place; 3],
     links: BTreeMap<LinkNo, Link>,
     cuts: Vec<Cut>,
+    /// For each host.
+    slow_streams: [net::SlowStreams; 3],
     /// After so much silence the transport gives a link up.
     idle_timeout_us: u64,
     storage: Storage,
@@ -221,6 +223,7 @@ impl World {
             hosts,
             links,
             cuts: Vec::new(),
+            slow_streams: Default::default(),
             idle_timeout_us: EndpointConfig::default().idle_timeout.as_micros() as u64,
             storage,
             coordinators,

@@ -134,6 +134,8 @@ struct Histories {
     block_write_us: u64,
     /// When each host last had a tier that was not in use.
     last_outages: [Option<Time>; HOSTS.len()],
+    /// When a node last gave up a fetch from each host for its slow link, which the world has confirmed.
+    last_slow_links: [Option<Time>; HOSTS.len()],
     recomputed_tokens: u64,
     reached: Reached,
     prints_trace: bool,
@@ -186,6 +188,7 @@ impl Histories {
             block_read_us: setup.read_block_us,
             block_write_us: setup.write_block_us,
             last_outages: [None; HOSTS.len()],
+            last_slow_links: [None; HOSTS.len()],
             recomputed_tokens: 0,
             reached: Reached::default(),
             prints_trace,

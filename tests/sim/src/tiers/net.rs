@@ -125,6 +125,21 @@ impl Link {
     }
 }
 
+/// The time in which the world has held back any of a host's streams.
+#[derive(Debug, Default)]
+pub(super) struct SlowStreams {
+    pub total_us: u64,
+    until: Time,
+}
+
+impl SlowStreams {
+    fn add(&mut self, now: Time, delay_us: u64) {
+        let until = self.until.max(now.after(delay_us));
+        self.total_us += until.since(self.until.max(now));
+        self.until = until;
+    }
+}
+
 impl World {
     /// Whether a packet gets from one process to another now.
     fn is_open(&self, from: End, to: End) -> bool {
@@ -340,7 +355,9 @@ impl World {
         if arrives && end < cells.len() {
             // Some fetches are slower than the engine.
             let slow = job.attempt.attempt == u16::MAX && job.generation.0.is_multiple_of(2);
-            let after_us = self.random.between(self.plan.task_us) + if slow { self.gateway.gap_us(&self.plan) / 4 } else { 0 };
+            let delay_us = if slow { self.gateway.gap_us(&self.plan) / 4 } else { 0 };
+            self.slow_streams[host].add(self.now, delay_us);
+            let after_us = self.random.between(self.plan.task_us) + delay_us;
             return self.after(after_us, Event::Stream(host, life, job, cells, end));
         }
         let Some(node) = self.node(host, life) else { return };

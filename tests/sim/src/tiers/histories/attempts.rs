@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use millrace_control::place::Placement;
 use millrace_types::ids::{AttemptId, BlockHash, NodeId, Time};
-use millrace_types::message::{ScoredToken, ShortLoad};
+use millrace_types::message::{LoadEnd, ScoredToken, ShortLoad};
 
 use super::Histories;
 use super::causes::{Cause, describe};
@@ -83,6 +83,8 @@ pub(super) struct Attempt {
     pub blocks_to_load: usize,
     /// The time that each host had spent reading at its placement.
     pub earlier_read_us: [u64; HOSTS.len()],
+    /// The time for which each host's streams had been held back at its placement.
+    pub earlier_held_us: [u64; HOSTS.len()],
     /// For each host, the leading blocks that the router should have known there.
     known_blocks: [usize; HOSTS.len()],
     /// The positions of the blocks that were damaged on its prefill node's disk, although that node still listed them.
@@ -185,6 +187,7 @@ impl Histories {
             blocks: call.blocks.clone(),
             blocks_to_load: blocks.iter().filter(is_to_load).count(),
             earlier_read_us: std::array::from_fn(|host| self.world.storage.total_read_us(host)),
+            earlier_held_us: std::array::from_fn(|host| self.world.slow_streams[host].total_us),
             known_blocks,
             unnoticed_damage: self.unnoticed_damage(prefill, &call.blocks),
             progress: [Progress { tokens: 0, last_step: now }; HOSTS.len()],
@@ -276,6 +279,9 @@ impl Histories {
         attempt.short_loads.clone_from(&scored.short_loads);
         self.ledger.read_all(&self.world);
         self.check_short_loads(&attempt);
+        if attempt.short_loads.iter().any(|short| short.end() == LoadEnd::SlowLink) {
+            self.last_slow_links[attempt.source(Tier::HolderDisk, attempt.prefill)] = Some(self.world.now);
+        }
         self.check_causes(&mut attempt, true);
         if scored.token.index == 0 {
             self.call(client).prefilled = Some(attempt.clone());

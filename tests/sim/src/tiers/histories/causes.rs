@@ -16,6 +16,8 @@ use crate::tiers::net::End;
 
 /// A node or a router decides by rates that it has measured. They may be wrong by this factor.
 const RATE_ERROR: u64 = 2;
+/// A node watches a link for this long before it calls it slow.
+const SLOW_LINK_US_MIN: u64 = 1_000_000;
 /// The router may have so much computed in place of a fetch.
 const SHORT_MISS_US: u64 = 500_000;
 /// A cut or a freeze of at most this long, or a gateway's restart, is no reason to compute for `LONG_MISS_US`.
@@ -296,7 +298,12 @@ impl Histories {
             LoadEnd::HolderLost | LoadEnd::TransferFailed => {
                 source != host && self.happened(attempt.placed, |trouble| trouble.ends(source) || is_cut(trouble))
             }
-            LoadEnd::SlowLink => source != host && (is_silent || reads_slowly),
+            LoadEnd::SlowLink => {
+                // The world slows some fetches without an incident. That counts where a full holder sends many small pieces.
+                let held_us = self.world.slow_streams[source].total_us - attempt.earlier_held_us[source];
+                let is_held = held_us >= self.compute_us(blocks).max(SLOW_LINK_US_MIN);
+                source != host && (is_silent || reads_slowly || is_held)
+            }
             LoadEnd::Deleted => self.happened(attempt.placed, |trouble| trouble == Trouble::Deletion(attempt.tenant)),
             // A holder sends through a few blocks, however full its pool is. Only writes that do not end can tie those up.
             LoadEnd::HolderBusy => {

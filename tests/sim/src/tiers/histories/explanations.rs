@@ -22,6 +22,8 @@ use crate::tiers::net::End;
 
 /// Samples are at most their position divided by this apart.
 const SAMPLE_DIVISOR: usize = 16;
+/// The router avoids a slow link for this long.
+const AVOIDED_US: u64 = 32_000_000;
 
 /// What a gateway keeps of a prompt from its placement to its first token.
 pub(super) struct Prompt {
@@ -190,8 +192,11 @@ impl Histories {
                     |host: Host| self.was_listed(block, host, attempt.placed) && self.was_storage_slow(host, attempt.placed);
                 host.is_some_and(is_avoided) || self.was_not_loaded(statement, volume, LoadEnd::SlowStorage)
             }
-            Cause::Stalled => self.was_not_loaded(statement, volume, LoadEnd::Stalled),
-            Cause::TransferFailed => host.is_some_and(|host| self.was_away(host, since)),
+            Cause::Stalled => [LoadEnd::Stalled, LoadEnd::SlowLink].iter().any(|end| self.was_not_loaded(statement, volume, *end)),
+            Cause::TransferFailed => {
+                let was_slow = |host: Host| self.last_slow_links[host].is_some_and(|at| attempt.placed.since(at) <= AVOIDED_US);
+                host.is_some_and(|host| self.was_away(host, since) || was_slow(host))
+            }
             Cause::HolderBusy => self.was_not_loaded(statement, volume, LoadEnd::HolderBusy),
             // No client changes a prompt, and none bypasses the cache.
             _ => false,
