@@ -120,8 +120,8 @@ mod slow {
     }
 
     #[test]
-    fn a_small_request_passes_reservations_in_a_pool_that_large_ones_fill() {
-        for seed in [30032, 50037, 50048] {
+    fn a_small_request_passes_its_tenants_reservations_in_a_pool_that_large_ones_fill() {
+        for seed in [30032, 50037, 50059] {
             millrace_judge::properties::assert_holds(seed, "a small request");
         }
     }
