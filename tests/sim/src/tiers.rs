@@ -140,7 +140,7 @@ struct World {
     hosts: [Place; 3],
     links: BTreeMap<LinkNo, Link>,
     cuts: Vec<Cut>,
-    /// For each host.
+    /// How long the world has delayed each host's KV streams.
     slow_streams: [net::SlowStreams; 3],
     /// After so much silence the transport gives a link up.
     idle_timeout_us: u64,

@@ -125,8 +125,8 @@ fn bind(reservation: &Reservation, passer: &Passer, node: &mut Candidate) {
     let is_small = is_same_tenant && reservation.lack == Lack::Blocks && reservation.is_small(passer.prompt_blocks);
     let passed_permille = if is_small { reservation.passed.small_permille } else { reservation.passed.all_permille };
 
-    // A node keeps a block free for the growth of each sequence. Without those a reservation binds a little early, which keeps
-    // large requests in order, but would hold small ones for nothing.
+    // A node keeps a block free for the growth of each sequence. If those are not counted, a reservation binds a little
+    // early. That keeps large requests in order, but would hold small ones for nothing.
     let growth_blocks = if is_small { work.sequences } else { 0 };
     let taken_blocks = u64::from(work.used_blocks) + u64::from(growth_blocks);
     let other_blocks = taken_blocks * u64::from(1000u32.saturating_sub(passed_permille)) / 1000;
