@@ -7,7 +7,7 @@ on_built = $(MAKE) BIN="$(built)"
 ci_planted_bugs := SkipDigest,EarlyAck,EvictedBlockWritten,NobodyYields,ReadHoldEndsEarly,SwitchAtLastNode,FastPoolNotHeld,StaleRemovalObeyed
 ci_pressure := test_3000_chats_through_serve test_stops_admit_no_held_session Containers Fields Reports test_a_reset \
 	test_a_step_may_have_more test_slow_syncs_refuse test_serve_finishes test_the_record_and_doctor test_the_sender_is_killed \
-	Accounting test_serve_writes Placement
+	Accounting test_serve_writes Placement test_an_overload_is_reported
 
 .PHONY: $(addprefix ci-,rust planted release python docs chart clients packages fine-tunes pressure upgrade hosts)
 
@@ -33,7 +33,7 @@ ci-packages:
 	$(on_built) test-packages TESTS=test_an_install_can_be_repeated_and_serves
 
 ci-fine-tunes:
-	$(on_built) test-fine-tunes TESTS='test_a_restart_moves test_three_models test_after_a_load test_a_refusal_names Rollouts'
+	$(on_built) test-fine-tunes TESTS='test_a_restart_moves test_three_models test_after_a_load test_a_refusal_names Rollouts ModelSet'
 
 ci-pressure:
 	$(on_built) test-pressure TESTS='$(ci_pressure)'

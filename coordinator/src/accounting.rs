@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use millrace_cluster::cluster::Entry;
-use millrace_cluster::cluster::usage::{Account, Amounts, Report};
+use millrace_cluster::cluster::usage::{Account, Amounts, Quantity, Report};
 use millrace_control::gateway::Gateway;
 use millrace_control::usage::{Outbox, REPORT_INTERVAL, SAVE_INTERVAL, StorageMeter};
 use millrace_net::shutdown::Shutdown;
@@ -57,6 +57,11 @@ impl Accounting {
         });
         let outbox = Mutex::new(Outbox::new(rand::random(), saved.clone()));
         Self { proposer, file, rows: Mutex::default(), outbox, reporting: tokio::sync::Mutex::default(), saved: Mutex::new(saved) }
+    }
+
+    /// Counts one request that has no bill for it.
+    pub(crate) fn count(&self, account: Account, quantity: Quantity) {
+        self.row(account).lock().add(quantity, 1);
     }
 
     fn row(&self, account: Account) -> Row {

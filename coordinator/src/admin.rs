@@ -14,6 +14,7 @@ mod keys;
 mod limits;
 mod lora;
 mod members;
+mod model_set;
 mod models;
 mod nodes;
 pub(crate) mod peers;
@@ -23,7 +24,7 @@ mod report;
 mod requests;
 mod revoke;
 mod roles;
-mod route;
+pub(crate) mod route;
 mod sessions;
 mod shares;
 mod snapshot;
@@ -58,7 +59,7 @@ use crate::config::ReplicaConfig;
 use crate::dispatch::Dispatcher;
 use crate::http::ResponseStore;
 use crate::http::limits::Limiter;
-use crate::models::Checkpoints;
+use crate::models::Catalog;
 use crate::propose::{NoAnswer, Proposer};
 
 /// How long a member may take to say how it is.
@@ -73,7 +74,7 @@ pub struct Admin {
     config: ReplicaConfig,
     proposer: Proposer,
     dispatcher: Dispatcher,
-    checkpoints: Checkpoints,
+    pub(crate) catalog: Arc<Catalog>,
     /// Where our gateway listens.
     http: String,
     responses: Option<Arc<ResponseStore>>,
@@ -111,7 +112,7 @@ impl Admin {
         config: ReplicaConfig,
         proposer: Proposer,
         dispatcher: Dispatcher,
-        checkpoints: Checkpoints,
+        catalog: Arc<Catalog>,
         http: String,
     ) -> Self {
         let (saves, refusals) = (snapshot::Saves::default(), Refusals::default());
@@ -122,7 +123,7 @@ impl Admin {
             config,
             proposer,
             dispatcher,
-            checkpoints,
+            catalog,
             http,
             responses: None,
             saves,
@@ -179,6 +180,7 @@ impl Admin {
                 encode(&())
             }
             Request::SwitchWeights { model, to } => encode(&self.switch_weights(model.as_deref(), &to).await?),
+            Request::Models(request) => self.change_models(request).await?,
             Request::Lora(request) => self.lora(request).await?,
             Request::Tenants(request) => self.tenants(request).await?,
             Request::Usage(query) => encode(&self.usage(&query).await?),
@@ -200,16 +202,35 @@ impl Admin {
 
     /// What each of the other replicas answers to an encoded request; `None` for one that does not.
     async fn ask_others<Response: DeserializeOwned>(&self, request: String) -> Vec<(ReplicaId, Option<Response>)> {
-        let texts = self.texts_of_others(request).await;
+        self.ask(self.proposer.roster.others().into_keys(), request, MEMBER_WAIT_MAX).await
+    }
+
+    /// [`Self::ask_others`] for some replicas, with a time of its own.
+    async fn ask<Response: DeserializeOwned>(
+        &self,
+        replicas: impl Iterator<Item = ReplicaId>,
+        request: String,
+        wait_max: Duration,
+    ) -> Vec<(ReplicaId, Option<Response>)> {
+        let texts = self.texts_of(replicas, request, wait_max).await;
         texts.into_iter().map(|(id, text)| (id, text.and_then(|text| serde_json::from_str(&text).ok()))).collect()
     }
 
     async fn texts_of_others(&self, request: String) -> Vec<(ReplicaId, Option<String>)> {
+        self.texts_of(self.proposer.roster.others().into_keys(), request, MEMBER_WAIT_MAX).await
+    }
+
+    async fn texts_of(
+        &self,
+        replicas: impl Iterator<Item = ReplicaId>,
+        request: String,
+        wait_max: Duration,
+    ) -> Vec<(ReplicaId, Option<String>)> {
         let ask = |id| {
-            let answer = self.proposer.replicas.query(id, request.clone(), MEMBER_WAIT_MAX);
+            let answer = self.proposer.replicas.query(id, request.clone(), wait_max);
             async move { (id, answer.await.ok()) }
         };
-        join_all(self.proposer.roster.others().into_keys().map(ask)).await
+        join_all(replicas.map(ask)).await
     }
 
     /// Puts a change of policy into the log.
@@ -273,7 +294,7 @@ impl Admin {
     }
 
     fn tokens_for(&self, served: &Served, text: &Prompt) -> Result<Vec<TokenId>, Error> {
-        Self::tokens(&self.checkpoints[served.name()], text)
+        Self::tokens(&self.files(served)?.checkpoint, text)
     }
 
     /// A request for a prompt, and the dispatcher that it would get. Its model may be a LoRA adapter.

@@ -61,6 +61,7 @@ impl ReplicaConfig {
             flags.scale_to_zero_after.is_none() || flags.scale_from_zero_timeout > 0,
             "--scale-to-zero-after needs a --scale-from-zero-timeout above 0"
         );
+        ensure!(!flags.api.request_history.has_idle_ttl(), "--request-history-ttl needs a --request-history-size above 0");
         check_name("--name", &flags.name, NAME_BYTES_MAX)?;
         check_name("--cluster", &flags.cluster, CLUSTER_ID_BYTES_MAX)?;
         let family = flags.name.strip_suffix(&format!("-{}", flags.id)).filter(|family| !family.is_empty());

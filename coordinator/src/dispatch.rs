@@ -15,6 +15,7 @@ mod wakers;
 pub(crate) mod tests;
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
@@ -72,6 +73,8 @@ struct Inner {
     transfers: Arc<OnceLock<TransferCounter>>,
     traffic: Arc<Traffic>,
     lifecycle: Arc<Lifecycle>,
+    /// This process has opened the models that were added before its start.
+    has_followed_models: Arc<AtomicBool>,
     journal: Arc<Journal>,
     /// What the requests of each tenant hold.
     memory: Budget,
@@ -134,6 +137,7 @@ impl Dispatcher {
             transfers: Arc::default(),
             traffic: Arc::default(),
             lifecycle: Arc::default(),
+            has_followed_models: Arc::default(),
             journal: Arc::default(),
             call: None,
         }))
@@ -188,6 +192,7 @@ impl Dispatcher {
     /// runtime. After an error nothing runs.
     pub(crate) fn submit(&self, mut spec: RequestSpec) -> Result<RequestHandle, SubmitError> {
         spec.hash_cache = self.0.journal.cache.hash_cache();
+        spec.wait_log = self.0.call.as_ref().and_then(|call| call.wait_log());
         let (now, id) = (Instant::now(), RequestId(rand::random()));
         let (inbox, turn) = (self.0.inboxes.open(id), self.0.wakers.open(id));
         let unread = Arc::new(Unread::new(self.0.memory.hold(&spec.tenant)));
@@ -239,7 +244,14 @@ impl Dispatcher {
         }
         self.0.lifecycle.ready(Instant::now())?;
         self.fresh()?;
+        if !self.0.has_followed_models.load(Ordering::Relaxed) && !self.0.gateway.cluster.read().model_set().added.is_empty() {
+            return Err("it opens the models that were added at run time".into());
+        }
         Ok(self.0.gateway.ready(Instant::now())?)
+    }
+
+    pub(crate) fn note_models_followed(&self) {
+        self.0.has_followed_models.store(true, Ordering::Relaxed);
     }
 
     /// What is served.

@@ -1,28 +1,33 @@
-//! The recent requests of this gateway: where each ran and where its time went. `millctl requests`, the live page and the gateway's spans
-//! all come from these records. They hold no text of a prompt or an answer, and are not replicated.
+//! The requests of this gateway: where each ran and where its time went. `millctl requests`, the live page, recorded traces and the
+//! gateway's spans all come from these records. They hold no text of a prompt or an answer, and are not replicated.
 //!
-//! `call` writes a record while its request runs, `spans` exports it at the end, `history` counts it, and `view` turns it into JSON.
-//! `cache` explains its cache miss.
+//! `call` writes a record while its request runs. At the end `verdict` judges it, `spans` exports it, `charts` and `misses` count it,
+//! and `archive` keeps it on disk. `search` finds it again, `view` turns it into JSON, and `cache` explains its cache miss.
 
+pub(crate) mod archive;
 pub(crate) mod cache;
 mod call;
-mod history;
+mod charts;
+mod misses;
+pub(crate) mod search;
 mod spans;
 #[cfg(test)]
 mod tests;
+mod verdict;
 mod view;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
-use millrace_admin::health::{RequestTotals, TransferTotals};
+use millrace_admin::health::{RequestTotals, SloMisses, TransferTotals};
 use millrace_admin::tenants::Recent;
 use millrace_api::adapters::Api;
 use millrace_control::history::{Diagnosis, Explanation};
 use millrace_control::place::Route;
 use millrace_control::types::SessionHold;
+use millrace_control::wait_log::WaitLog;
 use millrace_telemetry::trace::{Context, unix_ms};
 use millrace_telemetry::vllm::Vllm;
 use millrace_types::ids::{AttemptId, RequestId};
@@ -31,12 +36,15 @@ use millrace_types::slo::Slo;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use self::cache::{CacheLog, Prompt};
+use self::archive::Archive;
+use self::cache::{Arrival, CacheLog, Prompt};
 pub(crate) use self::call::Call;
-use self::history::History;
+use self::charts::Charts;
+pub(crate) use self::charts::bucket_ms;
+use self::misses::{MissKind, Misses};
 use crate::tenant::TenantId;
 
-/// Records that are kept. At the bound the oldest finished one is forgotten; running requests have their own bounds.
+/// Records that are kept in memory. At the bound the oldest finished one is forgotten; running requests have their own bounds.
 pub(crate) const RECORDS_MAX: usize = 2048;
 /// Attempts that the record of a finished request keeps. Its totals and its trace cover all of them.
 const ATTEMPTS_KEPT_MAX: usize = 16;
@@ -45,7 +53,12 @@ const ATTEMPTS_KEPT_MAX: usize = 16;
 pub(crate) struct Journal {
     records: Mutex<VecDeque<Arc<Mutex<Record>>>>,
     /// Locked after a record, never before.
-    history: Mutex<History>,
+    charts: Mutex<Charts>,
+    misses: Mutex<Misses>,
+    /// Set once the replica's directory exists, unless the history is off.
+    pub(crate) archive: OnceLock<Archive>,
+    /// The newest [`Record::at_us`].
+    last_arrival_us: Mutex<u64>,
     /// By served model.
     vllm: Mutex<BTreeMap<String, Arc<Vllm>>>,
     pub(crate) cache: CacheLog,
@@ -58,6 +71,10 @@ pub(crate) struct Journal {
 #[derive(Debug)]
 pub(crate) struct Record {
     id: RequestId,
+    /// Its arrival in microseconds since 1970, which no other record of this gateway has.
+    at_us: u64,
+    /// The client's `X-Request-Id`.
+    client_id: Option<String>,
     api: Api,
     /// Of a route that generates no text.
     operation: Option<&'static str>,
@@ -74,7 +91,12 @@ pub(crate) struct Record {
     tokenize: Option<Range<Instant>>,
     /// Its wait for session admission, if it has one.
     hold: Option<SessionHold>,
+    /// The waits of its first choice.
+    wait_log: WaitLog,
     asked: Option<Asked>,
+    is_flex: bool,
+    /// Its prompts, while a trace is being recorded.
+    arrivals: Vec<Arrival>,
     /// Another gateway began the answer.
     resumed: bool,
     /// Emptied at the end.
@@ -92,8 +114,9 @@ pub(crate) struct Record {
     finish_reasons: Vec<&'static str>,
     /// A response other than an error has begun.
     answered: bool,
-    /// The API's error code. Messages are not kept, because they may quote the request.
+    /// The API's error code, and the message of a refusal. Other messages are not kept, because they may quote the request.
     error: Option<&'static str>,
+    refusal: Option<String>,
     ended: Option<(Instant, &'static str)>,
 }
 
@@ -140,8 +163,8 @@ struct Choice {
     charged_uncached_tokens: u32,
     /// A node has measured its engine time.
     is_measured: bool,
-    /// From then on, while a trace is being recorded.
-    sharing: Option<cache::Sharing>,
+    /// What the attempt with its first token found.
+    cached_tokens: u32,
     over: bool,
 }
 
@@ -193,31 +216,49 @@ impl Journal {
     }
 
     /// The traffic of one tenant, or of all, in the last 15 minutes, with that of running requests.
-    pub(crate) fn history(&self, tenant: Option<&TenantId>) -> Vec<Value> {
+    pub(crate) fn recent_charts(&self, tenant: Option<&TenantId>) -> Vec<Value> {
         let now_ms = unix_ms(Instant::now());
-        let (mut sums, mut running) = (BTreeMap::new(), History::default());
-        self.history.lock().sum_into(now_ms, tenant, &mut sums);
-        let records: Vec<_> = self.records.lock().iter().cloned().collect();
-        for record in records.iter().map(|record| record.lock()).filter(|record| record.ended.is_none()) {
-            running.add(now_ms, &record);
+        let mut running = Charts::default();
+        for (tenant, point) in self.newest(usize::MAX, Record::is_open, |record| (record.tenant.clone(), record.point())) {
+            running.add(&tenant, &point);
         }
-        running.sum_into(now_ms, tenant, &mut sums);
+        running.forget_old(now_ms);
+
+        let mut sums = BTreeMap::new();
+        running.sum_into(tenant, &mut sums);
+        let mut ended = self.charts.lock();
+        ended.forget_old(now_ms);
+        ended.sum_into(tenant, &mut sums);
         sums.values().map(|bucket| json!(bucket)).collect()
     }
 
     /// The requests of each tenant that have ended in about the last minute.
     pub(crate) fn last_minute(&self) -> BTreeMap<String, Recent> {
-        self.history.lock().last_minute(unix_ms(Instant::now()))
+        self.charts.lock().last_minute(unix_ms(Instant::now()))
+    }
+
+    pub(crate) fn recent_misses(&self) -> Vec<SloMisses> {
+        self.misses.lock().recent(unix_ms(Instant::now()))
+    }
+
+    /// The requests that were refused or late since the start.
+    pub(crate) fn miss_totals(&self) -> BTreeMap<MissKind, u64> {
+        self.misses.lock().totals.clone()
     }
 
     pub(crate) fn request_totals(&self) -> RequestTotals {
-        let open = self.newest(usize::MAX, |record| record.ended.is_none(), |_| ()).len() as u64;
+        let open = self.newest(usize::MAX, Record::is_open, |_| ()).len() as u64;
         RequestTotals { open, ..*self.ended.lock() }
     }
 
     /// Counts a listed request that has just ended.
     fn count_end(&self, now: Instant, record: &Record) {
-        self.history.lock().add(unix_ms(now), record);
+        let mut charts = self.charts.lock();
+        charts.add(&record.tenant, &record.point());
+        charts.forget_old(unix_ms(now));
+        drop(charts);
+
+        self.misses.lock().add(unix_ms(now), record);
         let mut ended = self.ended.lock();
         ended.completed += u64::from(record.outcome() == "ok");
         ended.failed += u64::from(record.error.is_some());
@@ -236,7 +277,7 @@ impl Journal {
         record.unreported.retain(|attempt| *attempt != stats.attempt);
         record.totals.kv_bytes += stats.bytes;
         if record.ended.is_some() {
-            self.history.lock().add_transfer(unix_ms(now), &record.tenant, stats.bytes);
+            self.charts.lock().add_transfer(unix_ms(now), &record.tenant, stats.bytes);
         }
         let Some(attempt) = record.attempts.iter_mut().find(|attempt| attempt.id == stats.attempt) else { return };
         // The transfer was over by the decode node's first token, however late the report is.
@@ -251,6 +292,15 @@ impl Journal {
         self.vllm.lock().entry(model.to_owned()).or_insert_with(|| Arc::new(Vllm::new(model, block_tokens))).clone()
     }
 
+    /// The time of a new record. Two that arrive in one microsecond get the next ones, unless the clock was set back.
+    fn arrival_us(&self, arrived: Instant) -> u64 {
+        const STEP_BACK_MIN_US: u64 = 1_000_000;
+        let now_us = unix_ms(arrived) * 1000;
+        let mut last_us = self.last_arrival_us.lock();
+        *last_us = if (now_us..now_us + STEP_BACK_MIN_US).contains(&*last_us) { *last_us + 1 } else { now_us };
+        *last_us
+    }
+
     fn add(&self, record: Arc<Mutex<Record>>) {
         let mut records = self.records.lock();
         while records.len() >= RECORDS_MAX {
@@ -262,14 +312,8 @@ impl Journal {
 }
 
 impl Record {
-    /// Whether `id` is its answer's id or its trace id.
-    pub(crate) fn has_id(&self, id: u128) -> bool {
-        self.id.0 == id || self.trace.trace_id() == id.into()
-    }
-
-    /// Whether its answer's id ends in these eight hexadecimal digits, which `millctl requests list` shows.
-    pub(crate) fn has_short_id(&self, id: u32) -> bool {
-        self.id.0 as u32 == id
+    const fn is_open(&self) -> bool {
+        self.ended.is_none()
     }
 
     fn request_id(&self) -> String {
@@ -281,9 +325,9 @@ impl Record {
         self.ended.map_or("running", |(_, outcome)| outcome)
     }
 
-    /// Whether it failed or was retried, here or after losing another gateway.
+    /// Whether it failed, was late, or was retried, here or after losing another gateway.
     pub(crate) fn is_troubled(&self) -> bool {
-        self.error.is_some() || self.totals.retries > 0 || self.resumed || self.was_abandoned()
+        self.error.is_some() || self.totals.retries > 0 || self.resumed || self.was_abandoned() || self.is_late()
     }
 
     /// Whether its client left while it waited for session admission.
@@ -296,23 +340,28 @@ impl Record {
         self.choices.iter().filter(|choice| choice.attempt.is_none() && !choice.over).map(|choice| choice.id)
     }
 
-    /// Whether it has met its SLO. `None` if it has none, or its client left while it still could.
-    fn has_met_slo(&self) -> Option<bool> {
-        let slo = self.asked?.slo?;
-        let ttft_us = self.first_token.map_or_else(|| self.total_us(), |at| self.offset_us(at));
-        let tpot_us = self.totals.gaps_us.checked_div(self.totals.gaps.into()).unwrap_or(0);
-        let is_on_time = self.error.is_none() && ttft_us <= slo.ttft_us && tpot_us <= slo.tpot_us;
-        (!is_on_time || self.first_token.is_some()).then_some(is_on_time)
+    /// `None` also if another gateway has sent the first token.
+    fn ttft_us(&self) -> Option<u64> {
+        self.first_token.filter(|_| !self.resumed).map(|at| self.offset_us(at))
+    }
+
+    fn itl_us(&self) -> Option<u64> {
+        self.totals.gaps_us.checked_div(self.totals.gaps.into())
+    }
+
+    /// Its end, or the present.
+    fn end(&self) -> Instant {
+        self.ended.map_or_else(Instant::now, |(at, _)| at)
     }
 
     /// When it waited for session admission.
     fn admission_wait(&self) -> Option<Range<Instant>> {
-        self.hold.as_ref()?.times(self.ended.map_or_else(Instant::now, |(at, _)| at))
+        self.hold.as_ref()?.times(self.end())
     }
 
     /// Its duration so far, in microseconds.
     pub(crate) fn total_us(&self) -> u64 {
-        self.offset_us(self.ended.map_or_else(Instant::now, |(at, _)| at))
+        self.offset_us(self.end())
     }
 
     fn offset_us(&self, at: Instant) -> u64 {

@@ -1,24 +1,27 @@
-//! The `--serve` flag, and the files of each served model. The rules are in `millrace_control::models`.
+//! The `--serve` flag, and how a model's files are opened. `catalog` keeps the served models in step with the log, and the rules are
+//! in `millrace_control::models`.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod catalog;
+mod files;
+
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::str::FromStr;
-use std::sync::Arc;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use millrace_checkpoint::hub::{Files, Hub, ModelId, Requirements};
 use millrace_checkpoint::{Checkpoint, HfOverrides, WeightFiles};
-use millrace_control::models::{Models, Served, Weights};
+use millrace_control::models::{Served, Weights};
 use millrace_options::flags::{ChatTemplateSource, ModelFlags};
 use millrace_options::parsers::parse_block_tokens;
 use millrace_types::layout::{Dtype, KvDtype};
 use millrace_types::limits::NAME_BYTES_MAX;
+use millrace_types::message::ModelIdentity;
 use tracing::{info, warn};
 
+pub(crate) use self::catalog::Catalog;
+pub(crate) use self::files::{Checkpoints, ModelFiles};
 use crate::cli::Flags;
-
-/// The config and tokenizer of each model, by name.
-pub(crate) type Checkpoints = Arc<BTreeMap<String, Arc<Checkpoint>>>;
 
 /// Models beside `--model`, and vLLM's flags for that one.
 #[derive(clap::Args, Clone, Debug, Default)]
@@ -49,26 +52,17 @@ struct ModelSpec {
     served: ModelFlags,
     chat_template: Option<ChatTemplateSource>,
     overrides: HfOverrides,
+    /// The files come from the log, so any weights in them are zeros.
+    is_unpacked: bool,
 }
 
 impl ModelArgs {
-    /// Opens `--model`, if given, and then each `--serve`. Reads all weights that are present.
-    pub(crate) fn open(&self, flags: &Flags) -> Result<(Models, Checkpoints)> {
+    /// `--model`, if given, and then each `--serve`, with the name of its flag.
+    fn specs(&self, flags: &Flags) -> Result<Vec<(&'static str, ModelSpec)>> {
         ensure!(flags.model.is_some() || flags.model_name.is_none(), "--model-name needs --model; --serve names its own model");
         let first = self.first(flags)?;
         ensure!(first.is_some() || !self.serve.is_empty(), "give --model or --serve");
-        let specs = first.iter().map(|spec| ("--model", spec)).chain(self.serve.iter().map(|spec| ("--serve", spec)));
-        let (mut models, mut checkpoints) = (Vec::new(), BTreeMap::new());
-        for (flag, spec) in specs {
-            let (served, checkpoint) = spec.open(flags).with_context(|| format!("{flag} {}", spec.path.display()))?;
-            let name = served.name();
-            ensure!(checkpoints.insert(name.to_owned(), Arc::new(checkpoint)).is_none(), "--serve: two models are named {name:?}");
-            models.push(served);
-        }
-        if let Some(name) = first.iter().flat_map(|spec| &spec.other_names).find(|name| checkpoints.contains_key(*name)) {
-            bail!("--served-model-name: two models are named {name:?}");
-        }
-        Ok((Models::new(models), Arc::new(checkpoints)))
+        Ok(first.into_iter().map(|spec| ("--model", spec)).chain(self.serve.iter().map(|spec| ("--serve", spec.clone()))).collect())
     }
 
     /// `--model`, with the flags that apply only to it.
@@ -92,6 +86,7 @@ impl ModelArgs {
 }
 
 impl ModelSpec {
+    /// Reads all weights that are present.
     fn open(&self, defaults: &Flags) -> Result<(Served, Checkpoint)> {
         let requirements =
             Requirements { overrides: self.overrides.clone(), context_tokens: self.served.tokens_max(), ..Requirements::default() };
@@ -99,7 +94,7 @@ impl ModelSpec {
         let mut checkpoint = Checkpoint::open_with(&path, WeightFiles::Optional, &self.overrides)?;
         let context = self.served.context(checkpoint.config.max_positions).map_err(anyhow::Error::msg)?;
         let tokenizer_content = checkpoint.text.as_ref().and_then(millrace_checkpoint::TextCodec::content_digest);
-        let template_digest = checkpoint.text.as_ref().map(millrace_checkpoint::TextCodec::template_digest);
+        let tokenizer_parts = checkpoint.text.as_ref().map(millrace_checkpoint::TextCodec::tokenizer_parts);
         let config_digest = checkpoint.weightless_digest();
         if let Some(ChatTemplateSource(source)) = &self.chat_template {
             let text = checkpoint.text.as_ref().context("--chat-template needs a model with a tokenizer")?;
@@ -128,18 +123,20 @@ impl ModelSpec {
             }
             _ => {}
         }
-        let mut declared = checkpoint.identity(&model, kv_dtype, self.block_tokens.unwrap_or(defaults.block_tokens));
+        let block_tokens = self.block_tokens.unwrap_or(defaults.block_tokens);
         let alias = checkpoint.default_alias().filter(|_| self.name.is_none());
-        let weights = if checkpoint.has_weights() { Weights::Local } else { Weights::Nodes };
-        if weights == Weights::Nodes {
+        let (weights, declared) = if checkpoint.has_weights() && !self.is_unpacked {
+            (Weights::Local, checkpoint.identity(&model, kv_dtype, block_tokens))
+        } else {
             info!(model, "no weights here; their digest comes from the nodes");
-            declared.weights = config_digest;
-        }
+            let (tokenizer, layout) = (checkpoint.tokenizer_digest(), checkpoint.kv_layout(kv_dtype, block_tokens));
+            (Weights::Nodes, ModelIdentity { name: model, weights: config_digest, tokenizer, layout })
+        };
         // Last, because the digests above cover the model's own context length.
         checkpoint.config.max_positions = context;
         let windows = checkpoint.spec().kv_windows_or_states(declared.layout);
         let served = Served::new(declared, weights).with_digests(config_digest, tokenizer_content).with_windows(windows);
-        let served = served.with_template_digest(template_digest);
+        let served = served.with_tokenizer_parts(tokenizer_parts);
         Ok((served.with_alias(alias).with_other_names(self.other_names.clone()), checkpoint))
     }
 }

@@ -11,7 +11,6 @@ use millrace_api::key_file::KeyFile;
 use millrace_api::server::Server;
 use millrace_cluster::cluster::ReplicaInfo;
 use millrace_control::drive::NodeLinks;
-use millrace_control::models::Models;
 use millrace_net::endpoint::{Endpoint, EndpointConfig};
 use millrace_net::pki::Identity;
 use millrace_net::renew;
@@ -32,9 +31,10 @@ use crate::deltas;
 use crate::dispatch::Dispatcher;
 use crate::duties::{Duties, new_tenant_key};
 use crate::http;
+use crate::journal::archive::{Archive, Limits};
 use crate::journal::{Journal, cache::CacheLog};
 use crate::links::{ANSWERING_MAX, Links, RAFT_FRAMES_MAX, carry_raft};
-use crate::models::Checkpoints;
+use crate::models::Catalog;
 use crate::nodes::Nodes;
 use crate::pins;
 use crate::propose::Proposer;
@@ -55,8 +55,8 @@ const HANDOVER_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// What is known before anything is shared.
 struct Opened {
-    checkpoints: Checkpoints,
-    models: Models,
+    catalog: Arc<Catalog>,
+    cluster: SharedCluster,
     endpoint: Endpoint,
     listener: TcpListener,
     http: SocketAddr,
@@ -102,7 +102,6 @@ pub async fn serve(config: ReplicaConfig, shutdown: Shutdown) -> Result<()> {
 
     let opened = open(&config).await?;
     let (http, quic) = (opened.http, opened.endpoint.local_addr()?);
-    let checkpoints = opened.checkpoints.clone();
     let Some(mut config) = auto_join::identify(config, &opened.endpoint, &shutdown).await? else { return Ok(()) };
     // Port 0 has become a real one.
     config.flags.listen = quic;
@@ -113,7 +112,7 @@ pub async fn serve(config: ReplicaConfig, shutdown: Shutdown) -> Result<()> {
     let ui = Ui { admin, cluster: app.cluster.clone(), admin_keys, api_keys: keys.clone() };
     let port = http::Port { ui, listener, server: server.clone(), keys, api: app.config.flags.api.clone() };
     let (_threads, requests) = RequestThreads::start()?;
-    let mut gateway = requests.spawn(http::serve(app.clone(), checkpoints, port, &health));
+    let mut gateway = requests.spawn(http::serve(app.clone(), port, &health));
     let name = &app.config.flags.name;
     let ready = json!({"name": name, "http": http.to_string(), "quic": quic.to_string(), "health": health.address(), "pid": std::process::id()});
     // Whoever starts a replica without reading what it says gets one that serves all the same.
@@ -145,6 +144,11 @@ pub async fn serve(config: ReplicaConfig, shutdown: Shutdown) -> Result<()> {
         gateway.abort();
     }
     accounting.close().await;
+    if let Some(archive) = app.dispatcher.journal().archive.get()
+        && tokio::time::timeout(STOP_WAIT_MAX, archive.close()).await.is_err()
+    {
+        warn!("the last requests were not written to their history in time");
+    }
     endpoint.close("the replica stops").await;
     app.raft.shutdown();
     if tokio::time::timeout(STOP_WAIT_MAX, app.raft.stopped()).await.is_err() {
@@ -166,9 +170,10 @@ async fn open(config: &ReplicaConfig) -> Result<Opened> {
     let endpoint = Endpoint::bind(args.listen, identity, EndpointConfig::default()).context("--listen")?;
     let listener = TcpListener::bind(args.http).await.with_context(|| format!("--http {}", args.http))?;
     let http = listener.local_addr()?;
-    let flags = args.clone();
-    let (models, checkpoints) = tokio::task::spawn_blocking(move || flags.models.open(&flags)).await??;
-    Ok(Opened { checkpoints, models, endpoint, listener, http, responses })
+    let cluster = SharedCluster::default();
+    let (flags, state) = (args.clone(), cluster.clone());
+    let catalog = Arc::new(tokio::task::spawn_blocking(move || Catalog::open(flags, state)).await??);
+    Ok(Opened { catalog, cluster, endpoint, listener, http, responses })
 }
 
 /// Starts the log and every task.
@@ -177,20 +182,21 @@ fn start(
     opened: Opened,
     (shutdown, over): (Shutdown, Shutdown),
 ) -> Result<(Arc<App>, Arc<Admin>, Endpoint, TcpListener)> {
-    let Opened { checkpoints, models, endpoint, listener, http, responses } = opened;
+    let Opened { catalog, cluster, endpoint, listener, http, responses } = opened;
     let http = if config.flags.server.tls_cert.is_some() { format!("https://{http}") } else { http.to_string() };
-    let (cluster, nodes, replicas) = (SharedCluster::default(), Arc::new(Nodes::default()), Arc::new(Replicas::default()));
+    let (nodes, replicas) = (Arc::new(Nodes::default()), Arc::new(Replicas::default()));
     let prefix_caching = !config.flags.api.defaults.no_enable_prefix_caching;
-    let journal = Arc::new(Journal::new(CacheLog::new(cluster.clone(), &models, &checkpoints, prefix_caching)));
+    let journal = Arc::new(Journal::new(CacheLog::new(cluster.clone(), catalog.checkpoints.clone(), prefix_caching)));
     if raft::is_vacant(&config.flags.dir).is_ok_and(|is_vacant| !is_vacant) {
         journal.cache.note_restart();
     }
     let (raft, frames) = start_raft(&config, Replicated::new(cluster.clone()).with_journal(journal.clone()))?;
+    keep_history(&config, &journal, &cluster)?;
     let roster = Arc::new(Roster::new(config.clone(), raft.clone(), cluster.clone()));
     let me = config.me;
     let proposer = Proposer { me, raft: raft.clone(), replicas, nodes: nodes.clone(), cluster: cluster.clone(), roster };
-    let dispatcher =
-        Dispatcher::serving(config.me, models, cluster.clone(), nodes.clone(), raft.watch_status()).with_journal(journal);
+    let dispatcher = Dispatcher::serving(config.me, catalog.models.clone(), cluster.clone(), nodes.clone(), raft.watch_status())
+        .with_journal(journal);
     dispatcher.place_by(config.flags.route);
     if let Some(seconds) = config.flags.weights_timeout {
         dispatcher.gateway().set_weights_timeout(std::time::Duration::from_secs(seconds.into()));
@@ -199,7 +205,7 @@ fn start(
     dispatcher.gateway().routing.serve_late(config.flags.serve_late);
     config.flags.scale_to_zero().into_iter().for_each(|settings| dispatcher.gateway().scale_to_zero(settings));
     config.flags.cross_zone_bytes_per_s.into_iter().for_each(|cap| dispatcher.gateway().routing.zones.cap(cap));
-    let admin = Admin::serving(config.clone(), proposer.clone(), dispatcher.clone(), checkpoints, http.to_string());
+    let admin = Admin::serving(config.clone(), proposer.clone(), dispatcher.clone(), catalog.clone(), http.to_string());
     let admin = Arc::new(admin.with_responses(responses.clone()));
     let (reports, inbox) = mpsc::channel(REPORTS_MAX);
     dispatcher.lifecycle().catch_up(raft.clone(), config.flags.auto_join && !config.flags.is_learner(config.flags.id));
@@ -224,6 +230,7 @@ fn start(
     tokio::spawn(admin.clone().share_limits(over.clone()));
     tokio::spawn(admin.accounting.clone().run(dispatcher.gateway().clone(), over.clone()));
     tokio::spawn(admin.clone().copy_history(over.clone()));
+    tokio::spawn(catalog.keep_following(dispatcher.clone(), over.clone()));
     tokio::spawn(pins::run(proposer.clone(), over.clone()));
     revocation::enforce(cluster.clone(), endpoint.clone(), over.clone());
     tokio::spawn(links.clone().keep(endpoint.clone(), over.clone()));
@@ -236,6 +243,17 @@ fn start(
     millrace_api::resources::watch();
     let app = App { config, dispatcher, cluster, nodes, raft, endpoint: endpoint.clone(), responses, shutdown };
     Ok((Arc::new(app), admin, endpoint, listener))
+}
+
+/// Call it after the log has started, which takes a directory with other files for one that is in use.
+fn keep_history(config: &ReplicaConfig, journal: &Journal, cluster: &SharedCluster) -> Result<()> {
+    let flags = &config.flags.api.request_history;
+    if flags.bytes_max() > 0 {
+        let limits = Limits { bytes_max: flags.bytes_max(), ttl: flags.ttl() };
+        let archive = Archive::open(&config.flags.dir, limits, cluster.clone()).context("starting the request history")?;
+        assert!(journal.archive.set(archive).is_ok(), "a replica starts once");
+    }
+    Ok(())
 }
 
 /// Frames for other replicas, by raft id.

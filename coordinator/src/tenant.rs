@@ -7,6 +7,7 @@ use std::sync::Arc;
 use millrace_api::auth::{self, Caller};
 use millrace_api::key_file::KeyFile;
 
+use millrace_cluster::cluster::usage::Account;
 use millrace_cluster::cluster::{ApiKeyDigest, Cluster, Limits, Policy, TenantSetting};
 use millrace_control::limits::Rates;
 use millrace_control::types::{KeyCheck, RequestSpec};
@@ -74,6 +75,12 @@ impl Client {
 
     pub(crate) const fn key(&self) -> Option<TenantKey> {
         self.key
+    }
+
+    /// Its rows of usage, without a model and a tier.
+    pub(crate) fn account(&self) -> Account {
+        let key = self.api_key.map(|digest| digest.short()).unwrap_or_default();
+        Account { tenant: self.id.name.clone(), owner: self.id.owner, key, ..Account::default() }
     }
 
     /// Whether its API key is no longer valid.

@@ -1,16 +1,17 @@
 //! The live page at `/ui`: embedded files, and the JSON that the page polls. It changes nothing; its chat box uses the public API.
 
 mod access;
+mod markdown;
 
 use std::sync::Arc;
 
 use axum::extract::{Path, Request, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
+use axum::routing::{get, post};
 use axum::{Json, Router};
 use millrace_admin::report::ReportQuery;
-use millrace_admin::requests::RequestsQuery;
+use millrace_admin::requests::{RequestList, RequestsQuery};
 use millrace_admin::usage::UsageQuery;
 use millrace_admin::{Error, ErrorKind};
 use millrace_api::error::ApiError;
@@ -58,6 +59,9 @@ const SCRIPTS: &[(&str, &str)] = &[
     ("sessions.js", include_str!("ui/sessions.js")),
     ("usage.js", include_str!("ui/usage.js")),
     ("requests.js", include_str!("ui/requests.js")),
+    ("waterfall.js", include_str!("ui/waterfall.js")),
+    ("period.js", include_str!("ui/period.js")),
+    ("attachments.js", include_str!("ui/attachments.js")),
     ("chat.js", include_str!("ui/chat.js")),
     ("markdown.js", include_str!("ui/markdown.js")),
 ];
@@ -83,10 +87,21 @@ impl Ui {
             .route("/ui/page.css", get(async || typed("text/css; charset=utf-8", include_str!("ui/page.css"))))
             .route("/ui/state", get(state))
             .route("/ui/history", get(history))
+            .route("/ui/period", get(period))
+            .route("/ui/markdown", post(markdown::parse))
             .route("/ui/cache", get(cache))
             .route("/ui/usage", get(usage_by_day))
             .route("/ui/requests/{id}", get(request))
             .with_state(self)
+    }
+
+    /// A tenant is told of gaps, but not how many records of all tenants they have.
+    async fn requests(&self, which: &RequestsQuery) -> Result<RequestList, ApiError> {
+        let mut list = self.admin.requests(which).await.map_err(refusal)?;
+        for gap in list.gaps.iter_mut().filter(|_| which.tenant.is_some()) {
+            gap.records = None;
+        }
+        Ok(list)
     }
 
     fn viewer(&self, request: Request) -> Result<Viewer, ApiError> {
@@ -104,7 +119,7 @@ async fn page(State(ui): State<Ui>, request: Request) -> Response {
 
 async fn state(State(ui): State<Ui>, request: Request) -> Result<Response, ApiError> {
     let tenant = ui.viewer(request)?.tenant();
-    let which = RequestsQuery { tenant: tenant.clone(), limit: Some(REQUESTS_SHOWN), ..RequestsQuery::default() };
+    let which = RequestsQuery { tenant: tenant.clone(), limit: Some(REQUESTS_SHOWN), recent: true, ..RequestsQuery::default() };
     let (status, requests) = tokio::join!(ui.admin.status(), ui.admin.requests(&which));
     let adapters = ui.admin.list_adapters(tenant.as_deref()).unwrap_or_default().adapters;
     let requests = requests.map_err(refusal)?;
@@ -115,7 +130,7 @@ async fn state(State(ui): State<Ui>, request: Request) -> Result<Response, ApiEr
         "cluster": status.cluster,
         "quorum": status.quorum,
         "leader": status.leader,
-        "models": pick(&status.models, &["name", "takes_images"]),
+        "models": pick(&status.models, &["name", "takes_images", "is_pooling"]),
         "adapters": pick(&adapters, &["name", "model", "tenant"]),
         "members": pick(&status.members, &member_fields),
         "nodes": pick(&status.nodes, NODE_FIELDS),
@@ -128,15 +143,36 @@ async fn state(State(ui): State<Ui>, request: Request) -> Result<Response, ApiEr
 }
 
 async fn history(State(ui): State<Ui>, request: Request) -> Result<Response, ApiError> {
-    let which = RequestsQuery { tenant: ui.viewer(request)?.tenant(), limit: Some(0), history: true, ..RequestsQuery::default() };
+    let tenant = ui.viewer(request)?.tenant();
+    let which = RequestsQuery { tenant, limit: Some(0), history: true, recent: true, ..RequestsQuery::default() };
     let answer = ui.admin.requests(&which).await.map_err(refusal)?;
     Ok(typed("application/json", Json(json!({"now_ms": unix_ms(std::time::Instant::now()), "history": answer.history}))))
 }
 
+/// The charts and the newest requests of any period, from the gateways' disks.
+async fn period(State(ui): State<Ui>, request: Request) -> Result<Response, ApiError> {
+    let (Some(since_ms), Some(until_ms)) = (parameter(&request, "since_ms")?, parameter(&request, "until_ms")?) else {
+        return Err(ApiError::invalid(None, "since_ms and until_ms are required"));
+    };
+    let troubled = parameter(&request, "troubled")?.is_some_and(|value| value != 0);
+    let which = RequestsQuery {
+        tenant: ui.viewer(request)?.tenant(),
+        since_ms: Some(since_ms),
+        until_ms: Some(until_ms),
+        limit: Some(REQUESTS_SHOWN),
+        troubled,
+        history: true,
+        ..RequestsQuery::default()
+    };
+
+    let mut answer = json!(ui.requests(&which).await?);
+    answer["bucket_ms"] = crate::journal::bucket_ms(until_ms.saturating_sub(since_ms)).into();
+    answer["limit"] = REQUESTS_SHOWN.into();
+    Ok(typed("application/json", Json(answer)))
+}
+
 async fn cache(State(ui): State<Ui>, request: Request) -> Result<Response, ApiError> {
-    let period_s = request.uri().query().and_then(|query| query.strip_prefix("period_s=")).map(str::parse::<u64>);
-    let period_s = period_s.transpose().map_err(|_| ApiError::invalid("period_s", "expected a whole number of seconds"))?;
-    let period_ms = period_s.map(|seconds| seconds.saturating_mul(1000));
+    let period_ms = parameter(&request, "period_s")?.map(|seconds| seconds.saturating_mul(1000));
     let which = ReportQuery { tenant: ui.viewer(request)?.tenant(), period_ms, ..ReportQuery::default() };
     Ok(typed("application/json", Json(ui.admin.cache_report(&which).await.map_err(refusal)?)))
 }
@@ -149,8 +185,16 @@ async fn usage_by_day(State(ui): State<Ui>, request: Request) -> Result<Response
 }
 
 async fn request(State(ui): State<Ui>, Path(id): Path<String>, request: Request) -> Result<Response, ApiError> {
-    let which = RequestsQuery { tenant: ui.viewer(request)?.tenant(), id: Some(id), ..RequestsQuery::default() };
-    Ok(typed("application/json", Json(ui.admin.requests(&which).await.map_err(refusal)?)))
+    let recent = parameter(&request, "recent")?.is_some_and(|value| value != 0);
+    let which = RequestsQuery { tenant: ui.viewer(request)?.tenant(), id: Some(id), recent, ..RequestsQuery::default() };
+    Ok(typed("application/json", Json(ui.requests(&which).await?)))
+}
+
+/// A number in the query of a URL.
+fn parameter(request: &Request, name: &'static str) -> Result<Option<u64>, ApiError> {
+    let mut pairs = form_urlencoded::parse(request.uri().query().unwrap_or_default().as_bytes());
+    let value = pairs.find(|(key, _)| key == name).map(|(_, value)| value.parse());
+    value.transpose().map_err(|_| ApiError::invalid(name, format!("{name} must be a whole number")))
 }
 
 fn refusal(error: Error) -> ApiError {

@@ -85,8 +85,8 @@ class Files(ClusterTest):
         self.cluster.start_coordinators(1, serving(self.base))
         for name, file, fields, cause in [
             ("decode-1", "config.json", {"rms_norm_eps": 0.01}, "config of this node's.*config.json"),
-            ("decode-3", "config.json", {"eos_token_id": 7}, "tokenizer of this node's.*eos_token_id"),
-            ("decode-2", "tokenizer.json", {"normalizer": {"type": "Lowercase"}}, "tokenizer of this.*tokenizer.json"),
+            ("decode-3", "config.json", {"eos_token_id": 7}, "of this node's.*eos_token_id"),
+            ("decode-2", "tokenizer.json", {"normalizer": {"type": "Lowercase"}}, "normalizer of this.*tokenizer files"),
         ]:
             model = shutil.copytree(self.tuned, self.cluster.folder / name)
             update_json(model / file, **fields)

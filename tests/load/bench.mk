@@ -71,6 +71,8 @@ about.overload = throughput at ten times the load that a mock cluster serves, an
 run.overload = $(call script,overload)
 about.placement = a gateway's placement of one request among up to 1,000 nodes
 run.placement = $(call example,placement)
+about.request-history = what the request history costs a turn, and searches among ten million records (writes 2 GB)
+run.request-history = $(call script,request_history)
 about.session = whole agent sessions beside llama.cpp, on a few random layers (ARGS='--ik-server PATH' adds ik_llama.cpp)
 run.session = $(call script,peers/session,--cache '$(cache)/peers' --tokenizer '$(cache)/models/smollm2-135m-instruct.gguf')
 about.sessions = simulated rollouts, coding agents and documents in full caches; TRACES=folder adds recorded sessions
@@ -107,8 +109,8 @@ $(addprefix bench-,$(benchmarks)): bench-%:
 cached: bench-cached
 
 $(addprefix bench-,cache-curve cuda-capacity disk dozen engines engines-attention isolation mock-cluster overload): programs
-$(addprefix bench-,day dualpath fleet layouts mixed moe-timing session tokens turns wan): programs
-$(addprefix bench-,disk engines-attention fleet matmul tokens turns): setup
+$(addprefix bench-,day dualpath fleet layouts mixed moe-timing request-history session tokens turns wan): programs
+$(addprefix bench-,disk engines-attention fleet matmul request-history tokens turns): setup
 $(addprefix bench-,cluster kv-quality session): setup-q4
 bench-cuda-agents bench-cuda-capacity bench-cuda-counts: setup-cuda
 bench-cluster: $(if $(PEERS),$(peers_python))

@@ -333,7 +333,7 @@ class Running(unittest.TestCase):
             expect(page.locator("#sessions")).to_contain_text("% of the limit")
             self.load(9, max_tokens=24)
 
-            # A sampled answer can reach the page's 1,024 tokens, which takes minutes on a busy machine.
+            # A sampled answer can fill the context, which takes minutes on a busy machine.
             def shorten(route):
                 route.continue_(post_data={**route.request.post_data_json, "max_tokens": 24})
 

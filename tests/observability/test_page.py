@@ -18,20 +18,6 @@ from playwright.sync_api import expect, sync_playwright
 FILES = Path(__file__).parent / "../../coordinator/src/ui"
 SCREENSHOTS = os.environ.get("SCREENSHOTS")
 MODEL = "meta-llama/Llama-3.3-70B-Instruct"
-ANSWER = """# Plan
-Use **bold**, *slanted* and `a <b>`; 2 * 3 * 4 stays.
-
-1. First
-   - nested [docs](https://example.com/a)
-2. Second
-
-| a | b |
-|---|---|
-| 1 | 2 |
-
-<img src=x onerror=alert(1)> [bad](javascript:alert(1)) ![pixel](https://example.com/p.png)
-```html
-<script>alert(1)</script> **raw**"""
 
 
 def pod(kind, number):
@@ -111,6 +97,8 @@ def bucket(now, age):
         "kv_bytes": 3e10 * load,
         "ttft_us": {round(200_000 * load): 9, round(500_000 * load): 1},
         "itl_us": {12_000: 9, 31_000: 1},
+        "waiting_us": {},
+        "unanswered_us": {},
     }
 
 
@@ -140,7 +128,6 @@ def usage():
 
 class Page(unittest.TestCase):
     is_overloaded = False
-    takes_images = True
 
     def open(self, width, height):
         playwright = self.enterContext(sync_playwright())
@@ -169,7 +156,7 @@ class Page(unittest.TestCase):
             cluster = {
                 "cluster": "production",
                 "quorum": True,
-                "models": [{"name": MODEL, "takes_images": self.takes_images}],
+                "models": [{"name": MODEL, "takes_images": True}],
                 "adapters": [{"name": "sql", "model": MODEL, "tenant": None}],
                 "members": members,
                 "nodes": nodes,
@@ -186,10 +173,10 @@ class Page(unittest.TestCase):
         elif path.startswith("ui/requests/"):
             route.fulfill(json={"requests": [details(request(now, 29))]})
         elif path == "v1/chat/completions":
-            chunks = ({"choices": [{"delta": {"content": ANSWER[at : at + 3]}}]} for at in range(0, len(ANSWER), 3))
-            route.fulfill(
-                body="".join(f"data: {json.dumps(chunk)}\n\n" for chunk in chunks), headers={"x-request-id": "a"}
-            )
+            chunk = {"choices": [{"delta": {"content": "Yes"}, "finish_reason": "stop"}]}
+            route.fulfill(body=f"data: {json.dumps(chunk)}\n\n", headers={"x-request-id": "a"})
+        elif path == "ui/markdown":
+            route.fulfill(json=[{"text": route.request.post_data}])
         else:
             route.fulfill(path=FILES / (path.removeprefix("ui/") if "/" in path else "page.html"))
 
@@ -225,7 +212,7 @@ class Page(unittest.TestCase):
         self.check_layout(page, "desktop")
         page.get_by_label("Filter").fill("coding")
         expect(page.locator("#requests tr:visible")).to_have_count(15)
-        page.get_by_label("Errors only").check()
+        page.get_by_label("Failed, retried or late").check()
         expect(page.locator("#requests tr:visible")).to_have_count(1)
 
     def test_overload_shows_while_requests_wait_and_no_longer(self):
@@ -263,7 +250,7 @@ class Page(unittest.TestCase):
         expect(page.locator("#requests .model:visible")).to_have_text([name])
         page.locator("#requests tr:visible").click()
         expect(page.locator("#waterfall")).to_contain_text(name)
-        page.get_by_label("Model").select_option(label=name)
+        page.get_by_label("Model", exact=True).select_option(label=name)
         page.get_by_label("Message").fill("Hi")
         with page.expect_request("**/v1/chat/completions") as request:
             page.get_by_role("button", name="Send").click()
@@ -284,12 +271,10 @@ class Page(unittest.TestCase):
         expect(page.locator("#figures .card", has_text="hit rate")).to_contain_text("% in the last minute")
 
     def test_the_page_opens_on_the_chat_and_labels_every_gap(self):
-        self.takes_images = False
         page = self.open(1280, 720)
         for width, height in [(1280, 720), (390, 844)]:
             page.set_viewport_size({"width": width, "height": height})
             expect(page.get_by_label("Message")).to_be_in_viewport(ratio=1)
-        expect(page.get_by_role("button", name="Image")).to_be_hidden()
         page.get_by_role("link", name="Details").click()
         for waterfall in ("#latest", "#waterfall"):
             expect(page.locator(f"{waterfall} .phase").last).to_have_text("finish the response 2.92 s")
@@ -309,7 +294,6 @@ class Page(unittest.TestCase):
 
     def test_the_chat_sends_an_attached_image_with_every_later_turn(self) -> None:
         page, picture = self.open(390, 844), FILES / "../../../tests/data/smolvlm/shapes.png"
-        expect(page.get_by_role("button", name="Image")).to_be_visible()
         page.locator("#files").set_input_files([picture.resolve()] * 2)
         expect(page.locator("#attached img")).to_have_count(2)
         page.locator("#attached button").first.click()
@@ -322,24 +306,3 @@ class Page(unittest.TestCase):
             self.assertEqual([message["content"] for message in request.value.post_data_json["messages"][::2]], sent)
         expect(page.locator(".message.user img")).to_have_js_property("naturalWidth", 256)
         self.check_layout(page, "image")
-
-    def test_markdown_is_rendered_and_html_is_not(self):
-        page = self.open(1440, 900)
-        page.get_by_label("Message").fill("Hi")
-        page.get_by_role("button", name="Send").click()
-        expect(page.locator(".went")).to_be_visible()
-        answer = page.locator(".message.assistant")
-        for selector, texts in {
-            "h4": ["Plan"],
-            "strong": ["bold"],
-            "em": ["slanted"],
-            "code": ["a <b>", "<script>alert(1)</script> **raw**"],
-            "ol > li > ul > li": ["nested docs"],
-            "td": ["1", "2"],
-            "a[href^='https://example.com/']": ["docs", "pixel"],
-            "a": ["docs", "pixel"],
-            "img, script, b": [],
-        }.items():
-            self.assertEqual(answer.locator(selector).all_text_contents(), texts, selector)
-        if SCREENSHOTS:
-            page.locator("#chat").screenshot(path=f"{SCREENSHOTS}/chat.png")

@@ -52,8 +52,7 @@ pub(crate) struct ChoiceBill {
 
 impl Bill {
     pub(crate) fn new(accounting: &Accounting, limiter: &Arc<Limiter>, client: &Client, model: &str, is_flex: bool) -> Arc<Self> {
-        let key = client.api_key.map(|digest| digest.short()).unwrap_or_default();
-        let account = Account { tenant: client.id.name.clone(), owner: client.id.owner, key, model: model.to_owned(), is_flex };
+        let account = Account { model: model.to_owned(), is_flex, ..client.account() };
         let is_limited = client.rates.uncached_tokens_per_minute > 0;
         Arc::new(Self {
             row: accounting.row(account),

@@ -4,6 +4,7 @@ use millrace_admin::adapters::AdapterRequest;
 use millrace_admin::cache::CacheRequest;
 use millrace_admin::config::ConfigRequest;
 use millrace_admin::members::MembersOp;
+use millrace_admin::models::ModelsRequest;
 use millrace_admin::snapshot::SnapshotRequest;
 use millrace_admin::tenants::TenantRequest;
 use millrace_admin::{Error, Request};
@@ -23,6 +24,7 @@ pub(super) fn is_audited(request: &Request) -> bool {
         Request::Members { op, .. } => !matches!(op, MembersOp::DryRun { .. }),
         Request::Tenants(TenantRequest::Responses { unused_for_s, .. }) => unused_for_s.is_some(),
         Request::Tenants(op) => !matches!(op, TenantRequest::List | TenantRequest::Show { .. } | TenantRequest::Keys { .. }),
+        Request::Models(op) => matches!(op, ModelsRequest::Add(_) | ModelsRequest::Remove { dry_run: false, .. }),
         Request::Lora(op) => !matches!(op, AdapterRequest::List { .. }),
         Request::Config(op) => matches!(op, ConfigRequest::Set { dry_run: false, .. }),
         Request::Cache(CacheRequest::Evict { dry_run, .. }) => !dry_run,

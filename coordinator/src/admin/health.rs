@@ -19,6 +19,8 @@ use super::Admin;
 const REFUSALS_MAX: usize = 16;
 /// One that comes again within this time is no news: who is refused tries several times a second.
 const NEWS_AFTER: Duration = Duration::from_secs(60);
+/// How long `doctor` tells of lost records.
+const GAP_SHOWN_FOR: Duration = Duration::from_mins(5);
 /// A node that was not heard from for longer is not known to be well, milliseconds.
 const SILENT_MS_MAX: u64 = 1000;
 
@@ -77,7 +79,7 @@ impl Admin {
         let now = Instant::now();
         let gateway = self.dispatcher.gateway();
         let models = self.models_view();
-        let first = models.first().expect("a coordinator serves a model");
+        let first = models.first().cloned().unwrap_or_default();
         let auth_required = self.proposer.cluster.read().config().auth_required();
         let (tenants, waits) = self.own_shares();
         Health {
@@ -99,6 +101,8 @@ impl Admin {
             sessions: self.own_sessions(),
             tenants,
             waits,
+            slo_misses: self.dispatcher.journal().recent_misses(),
+            history_gap: self.dispatcher.journal().archive.get().and_then(|archive| archive.gap_within(GAP_SHOWN_FOR)),
             traffic: self.dispatcher.traffic().figures(),
             http_requests: self.dispatcher.journal().request_totals(),
             kv_transfers: self.dispatcher.journal().transfer_totals(),

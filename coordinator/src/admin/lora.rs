@@ -24,11 +24,11 @@ impl Admin {
 
     /// Tells of each listed adapter whose chat format is not applied.
     async fn with_warnings(&self, mut listed: AdapterList) -> Result<AdapterList, Error> {
-        let checkpoints = self.checkpoints.clone();
+        let checkpoints = self.catalog.checkpoints.clone();
         let read = move || {
             for shown in &mut listed.adapters {
                 let adapter = Adapter::new(shown.name.clone(), shown.source.clone(), AdapterDigest([0; 32]));
-                shown.warning = checkpoints.get(&shown.model).and_then(|checkpoint| checkpoint.unapplied_text_of(&adapter));
+                shown.warning = checkpoints.named(&shown.model).and_then(|files| files.checkpoint.unapplied_text_of(&adapter));
             }
             listed
         };
@@ -73,9 +73,10 @@ impl Admin {
             return Err(Error::conflict(format!("{name:?} is the name of a model")));
         }
         let model = self.served(model.as_deref())?.name().to_owned();
-        let checkpoint = self.checkpoints[&model].clone();
+        let base = self.files(self.served(Some(&model))?)?;
         let rank_max = self.bound(Some(&model)).ok().and_then(|bound| bound.gateway().max_lora_rank());
         let read = move || {
+            let checkpoint = &base.checkpoint;
             let files = LoraAdapter::open(&path, &|line| tracing::info!("{line}"))?;
             files.check(&checkpoint.lora_base(&checkpoint.spec()))?;
             let adapter = files.named(&name);

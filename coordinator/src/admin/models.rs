@@ -12,6 +12,7 @@ use millrace_types::message::{Adapter, Role};
 use super::peers::PeerRequest;
 use super::{Admin, health};
 use crate::dispatch::Dispatcher;
+use crate::models::ModelFiles;
 
 impl Admin {
     pub(super) fn models(&self) -> &Models {
@@ -43,7 +44,8 @@ impl Admin {
                 pools: bound.as_ref().map(super::roles::pools),
                 route_fallbacks: fallbacks.counts.values().sum(),
                 last_route_fallback: last,
-                takes_images: self.checkpoints.get(served.name()).is_some_and(|model| matches!(model.vision(), Ok(Some(_)))),
+                takes_images: self.files(served).is_ok_and(|files| matches!(files.checkpoint.vision(), Ok(Some(_)))),
+                is_pooling: self.files(served).is_ok_and(|files| files.is_pooling()),
             }
         };
         self.models().iter().map(view).collect()
@@ -66,9 +68,12 @@ impl Admin {
             Some(name) => {
                 models.named(name).ok_or_else(|| Error::not_found(format!("model {name:?}; this coordinator serves {all}")))
             }
-            None if models.iter().len() == 1 => Ok(models.first()),
-            None => Err(Error::usage(format!("choose a model with --model: {all}"))),
+            None => models.default_model().ok_or_else(|| Error::usage(format!("choose a model with --model: {all}"))),
         }
+    }
+
+    pub(super) fn files(&self, served: &Served) -> Result<Arc<ModelFiles>, Error> {
+        self.catalog.checkpoints.named(served.name()).ok_or_else(|| Error::not_found(format!("model {:?}", served.name())))
     }
 
     /// The model that a tenant means by `name`, and the LoRA adapter if the name is one's.

@@ -10,6 +10,7 @@ use millrace_control::quarantine::Quarantined;
 use serde::{Deserialize, Serialize};
 
 use super::{Admin, encode, limits, route};
+use crate::journal::search::Overlap;
 
 /// It shares the tag `q` with [`millrace_admin::Request`], so no variant may have the name of one of those.
 #[derive(Debug, Serialize, Deserialize)]
@@ -33,6 +34,10 @@ pub(crate) enum PeerRequest {
     ReportUsage,
     /// What the sender has spent of the tenants' limits.
     LimitsSpent(limits::Shared),
+    /// One gateway's other requests on the nodes of a request.
+    Neighbors(Overlap),
+    /// Catches up with the log, and serves the models that it names.
+    FollowModels,
 }
 
 impl PeerRequest {
@@ -51,6 +56,8 @@ impl Admin {
             PeerRequest::Prompt { owner, id } => {
                 return Ok(encode(&self.own_prompt(owner, route::request_id(&id)?.0).as_deref()));
             }
+            PeerRequest::Neighbors(overlap) => return Ok(encode(&self.dispatcher.journal().neighbors(&overlap).await)),
+            PeerRequest::FollowModels => self.follow_models().await?,
             PeerRequest::Prompts { summaries } => self.add_prompts(summaries),
             PeerRequest::Quarantine { requests } => {
                 self.dispatcher.gateway().routing.quarantine.learn(Instant::now(), requests);

@@ -170,12 +170,12 @@ impl Admin {
         let name = model.as_deref().or(adapters::model(&body).map_err(usage)?);
         let (served, adapter) = self.target(&tenant, name)?;
         let images_max = self.config.flags.api.limit_mm_per_prompt.unwrap_or(IMAGES_MAX);
-        let (checkpoints, overrides, tokens_max) =
-            (self.checkpoints.clone(), self.config.flags.api.overrides(), self.dispatcher.tokens_max());
+        let (files, overrides, tokens_max) =
+            (self.files(&served)?, self.config.flags.api.overrides(), self.dispatcher.tokens_max());
         let pool_tokens = self.dispatcher.gateway().pool_tokens_max(Instant::now(), &served).unwrap_or(usize::MAX);
         let pixels_max = self.dispatcher.gateway().image_pixels_max(&served);
         let read = move || {
-            let rules = Rules { checkpoint: &checkpoints[served.name()], model: served.name(), answer_max: 0, tokens_max };
+            let rules = Rules { checkpoint: &files.checkpoint, model: served.name(), answer_max: 0, tokens_max };
             let context =
                 Context { overrides, block_tokens: served.declared.layout.block_tokens.into(), pool_tokens, ..rules.into() };
             let first = api.unwrap_or_else(|| Api::of_body(&body));

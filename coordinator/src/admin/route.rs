@@ -142,6 +142,11 @@ pub(super) fn request_id(text: &str) -> Result<RequestId, Error> {
     id.map(RequestId).ok_or_else(|| Error::usage(format!("{text:?} is not a request's id: 32 hexadecimal digits")))
 }
 
+/// What the request history keeps of a decision.
+pub(crate) fn chosen(decision: &Decision) -> Placement {
+    Placement { cost: cost(&decision.cost), ..Placement::default() }
+}
+
 pub(super) fn decided(decision: &Decision, fallback: Option<Fallback>, name: &impl Fn(NodeId) -> String) -> Placement {
     let alternatives = decision.alternatives.iter().map(|other| routes::Alternative {
         prefill: name(other.prefill),

@@ -136,6 +136,8 @@ fn row(key: &[&str; 5], is_shown: [bool; 5], amounts: &Amounts) -> UsageRow {
         engine_us: amounts.get(Quantity::EngineUs),
         disk_kv_gib_hours: gib_hours(Quantity::DiskKibSeconds),
         shared_kv_gib_hours: gib_hours(Quantity::SharedKibSeconds),
+        refused: amounts.get(Quantity::Refused),
+        late: amounts.get(Quantity::Late),
     }
 }
 

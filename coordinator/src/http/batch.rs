@@ -70,10 +70,10 @@ impl Gateway {
         read: impl FnOnce(&Self, &Client, &Object) -> Result<(T, Target), ApiError> + Send + 'static,
     ) -> Result<(Client, Arc<Turns>, (T, Target)), ApiError> {
         let caller = self.await_caller(headers).await?;
-        call.authenticated(&caller.id);
+        self.admit_call(&caller, call);
         let turns = self.parsing.of(&caller.tenant);
         let (bytes, held) = turns.read(headers, body, 0).await?;
-        self.limiter.check(&caller).inspect_err(|error| self.refused_early(&caller, Api::Completions, error))?;
+        self.check_limits_early(&caller, Api::Completions)?;
         let (gateway, asker, size) = (self.clone(), caller.clone(), bytes.len());
         let parse = move || {
             let body = gateway.parse(&bytes)?;
@@ -94,6 +94,15 @@ impl Gateway {
         batch: Batch<'_>,
         operation: &'static str,
     ) -> Result<Runner, ApiError> {
+        let sampling = Sampling { temperature: 0.0, top_p: 1.0, top_k: 0, seed: 0, max_new: 1, eos: Vec::new(), ignore_eos: true };
+        let mut shared = caller.request(Vec::new(), sampling);
+        (shared.priority, shared.cache_salt) = (batch.priority, batch.cache_salt.to_vec());
+        (shared.admission, shared.trace) = (Some(Admission::default()), batch.call.trace.to_bytes());
+        shared.is_flex = batch.is_flex;
+        target.apply(&mut shared.options, &mut shared.cache_salt);
+        let inputs = batch.inputs.iter().map(|tokens| RequestSpec { tokens: tokens.clone(), ..shared.clone() });
+        batch.call.arrived(inputs, &target.served, false);
+
         let meter = self.metrics.of_tenant(&caller.id, target.served.name(), Api::Completions).for_operation(operation);
         let own_max = Some(caller.limits.running_max as usize).filter(|running| *running > 0).unwrap_or(usize::MAX);
         let wait = Wait { ttft_max: None, turns: batch.turns, bytes: batch.tokens() * size_of::<TokenId>() };
@@ -102,12 +111,6 @@ impl Gateway {
         let running = batch.inputs.len().min(places.parts_max());
         let permit =
             self.limiter.admit(caller, running as u32, batch.tokens() as u64).inspect_err(|error| meter.refused(error.code))?;
-        let sampling = Sampling { temperature: 0.0, top_p: 1.0, top_k: 0, seed: 0, max_new: 1, eos: Vec::new(), ignore_eos: true };
-        let mut shared = caller.request(Vec::new(), sampling);
-        (shared.priority, shared.cache_salt) = (batch.priority, batch.cache_salt.to_vec());
-        (shared.admission, shared.trace) = (Some(Admission::default()), batch.call.trace.to_bytes());
-        shared.is_flex = batch.is_flex;
-        target.apply(&mut shared.options, &mut shared.cache_salt);
         let bill = self.open_bill(caller, target.served.name(), batch.is_flex, batch.call);
         Ok(Runner { shared, places, running, meter, _pending: bill.pending(), bill, permit, call: batch.call.clone() })
     }

@@ -104,6 +104,17 @@ impl Begin {
         (self.parts.len() as u32, prompt_tokens.max(per_minute.min(prompt_tokens + given_tokens)))
     }
 
+    /// The first sample of each prompt, for a trace. Another gateway has recorded a request that is resumed.
+    pub(super) fn prompts(&self, client: &Client, session: u64) -> impl Iterator<Item = RequestSpec> {
+        let generation = &self.generation;
+        let firsts = (0..generation.choices()).step_by(generation.n).filter(|_| !self.resumed);
+        firsts.map(move |choice| {
+            let mut first = spec(generation, choice, client, Given::default());
+            first.session = session;
+            with_prompt(&first, generation, choice)
+        })
+    }
+
     pub(super) const fn is_flex(&self) -> bool {
         self.generation.extras.is_flex
     }

@@ -9,7 +9,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use millrace_api::adapters::{self, Api};
+use millrace_api::adapters::Api;
 use millrace_api::body::{self, BODY_BYTES_MAX};
 use millrace_api::fields::Object;
 use millrace_api::images::{self, Attachment, Description, Fetcher, IMAGES_BYTES_MAX, IMAGES_MAX, Place, Source};
@@ -65,7 +65,7 @@ pub(super) struct Asker<'a> {
 impl Gateway {
     /// Bytes that a body may have for images, beyond those of its text.
     pub(super) fn image_bytes_max(&self) -> usize {
-        if self.checkpoints.values().any(|checkpoint| checkpoint.vision() != Ok(None)) { IMAGES_BYTES_MAX } else { 0 }
+        if self.checkpoints.all().iter().any(|files| files.checkpoint.vision() != Ok(None)) { IMAGES_BYTES_MAX } else { 0 }
     }
 
     /// Leaves `bytes` with only text, behind its first `resume_bytes`.
@@ -98,14 +98,13 @@ impl Gateway {
     /// The body without its images, and those. `None` if it has none, or if its model is one for text, whose adapter handles them.
     fn split(&self, api: Api, caller: &Caller, bytes: &[u8]) -> Result<Option<Split>, ApiError> {
         let mut body = self.parse(bytes)?;
-        let target = adapters::model(&body)?.map(|name| self.target(caller, name)).transpose()?;
-        let served = target.as_ref().map_or(self.models().first(), |target| &target.served);
-        let vision = self.checkpoints[served.name()].vision();
+        let files = self.named_or_first(caller, &body)?;
+        let vision = files.checkpoint.vision();
         if vision.is_err() {
             images::clear_tool_results(api, &mut body);
         }
         let mut attachments = if vision == Ok(None) { Vec::new() } else { images::take(api, &mut body, self.images.images_max)? };
-        let pixels_max = self.app.dispatcher.gateway().image_pixels_max(served);
+        let pixels_max = self.app.dispatcher.gateway().image_pixels_max(&files.served);
         for attachment in &mut attachments {
             attachment.place.pixels_max = pixels_max;
         }

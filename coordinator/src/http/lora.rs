@@ -65,7 +65,8 @@ pub(super) async fn server_info(State(gateway): State<Gateway>, headers: HeaderM
         gateway.await_caller(&headers).await?;
     }
     let rules = gateway.app.dispatcher.gateway();
-    let served = gateway.models().first();
+    let files = gateway.files(gateway.models().first())?;
+    let served = &files.served;
     let nodes = rules.usable_nodes(Instant::now(), served);
     let details: Vec<_> = nodes.iter().filter_map(|node| rules.nodes.details(&node.name, node.epoch)).collect();
     if details.is_empty() {
@@ -74,11 +75,11 @@ pub(super) async fn server_info(State(gateway): State<Gateway>, headers: HeaderM
 
     let max_loras = details.iter().map(|node| node.adapter_load.capacity).filter(|count| *count > 0).min();
     let max_lora_rank = details.iter().filter_map(|node| Some(node.capabilities?.max_lora_rank)).max();
-    let is_processed = gateway.checkpoints[served.name()].request_defaults.processed_logprobs;
+    let is_processed = files.checkpoint.request_defaults.processed_logprobs;
     Ok(Json(json!({"vllm_config": {
         "model_config": {
             "served_model_name": served.name(),
-            "max_model_len": gateway.max_model_len(served),
+            "max_model_len": gateway.max_model_len(&files),
             "logprobs_mode": if is_processed { "processed_logprobs" } else { "raw_logprobs" },
             "return_sampling_mask": false,
         },

@@ -137,6 +137,8 @@ const WORKING_SET_CAPACITY: Metric =
 const MODEL_REQUESTS: Metric = ("millrace.model.requests", "Requests for a model that ended: ok, or with an error's code");
 const MODEL_TOKENS: Metric = ("millrace.model.tokens", "Tokens of a model: input, cached, output");
 const MODEL_FIRST_TOKEN: Metric = ("millrace.model.time_to_first_token", "From arrival to the first token, by model");
+const MODEL_MISSES: Metric =
+    ("millrace.model.slo_misses", "Requests that were refused for lack of capacity or were late for their SLO, by bottleneck");
 const MODEL_HELD: Metric = ("millrace.model.held_requests", "Requests that wait for a model's first node");
 const MODEL_NODES: Metric = ("millrace.model.usable_nodes", "Nodes that can take a new request for a model");
 
@@ -329,6 +331,7 @@ fn readings(meter: &Meter, app: &Arc<App>) {
     counter(PAUSE_PREFILLS, pause_prefills);
     gauge(PAUSE_RUNNING, |app| one(app.dispatcher.gateway().routing.pauses.running() as u64));
     counter(TOKENIZER_FALLBACKS, |_| tokenizer_fallbacks());
+    counter(MODEL_MISSES, slo_misses);
     gauge(MODEL_NODES, model_nodes);
     gauge(MODEL_HELD, held_requests);
     gauge(POOL_NODES, |app| of_pools(app, |pools, role| pools.nodes(role) as u64));
@@ -407,6 +410,19 @@ fn of_cache(app: &App, label: &'static str, read: fn(Tally) -> BTreeMap<&'static
             .map(move |(name, value)| (value, vec![KeyValue::new("model", model.clone()), KeyValue::new(label, name)]))
     };
     app.dispatcher.gateway().models.names().into_iter().flat_map(of_model).collect()
+}
+
+fn slo_misses(app: &App) -> Values {
+    let mut values = Vec::new();
+    for (kind, count) in app.dispatcher.journal().miss_totals() {
+        let labels = [
+            KeyValue::new("model", kind.model),
+            KeyValue::new("outcome", kind.outcome),
+            KeyValue::new("bottleneck", kind.bottleneck),
+        ];
+        values.push((count, labels.into()));
+    }
+    values
 }
 
 fn pause_prefills(app: &App) -> Values {

@@ -81,14 +81,16 @@ use crate::accounting::Bill;
 use crate::admin::Admin;
 use crate::app::App;
 use crate::journal::Call;
-use crate::models::Checkpoints;
+use crate::models::{Checkpoints, ModelFiles};
 use crate::tenant::Client;
 use crate::ui::Ui;
 
 /// A client's own objective for the time to the first token, milliseconds: 429 when it is predicted to be missed.
 pub(crate) const TTFT_HEADER: &str = "x-millrace-ttft-ms";
-/// The request's id, which an error has nowhere else. OpenAI's clients show it, and proxies log it.
+/// In a response, the request's id, which an error has nowhere else. In a request, the client's own id for it.
 const ID_HEADER: &str = "x-request-id";
+/// How often OpenAI's and Anthropic's SDKs have sent this request before.
+const RETRY_COUNT_HEADER: &str = "x-stainless-retry-count";
 /// The engine time of a response, in microseconds. A stream states it in a field of an event instead.
 const ENGINE_TIME_HEADER: &str = "x-millrace-engine-us";
 
@@ -103,8 +105,6 @@ struct Gateway {
     app: Arc<App>,
     checkpoints: Checkpoints,
     metrics: Arc<Metrics>,
-    embeddings: embeddings::Configs,
-    scorers: scores::Scorers,
     responses: Option<Arc<ResponseStore>>,
     limiter: Arc<Limiter>,
     parsing: Parsing,
@@ -138,12 +138,7 @@ pub(crate) struct Port {
 }
 
 /// Serves until `app.shutdown` begins, then ends the open connections.
-pub(crate) fn serve(
-    app: Arc<App>,
-    checkpoints: Checkpoints,
-    port: Port,
-    health: &HealthServer,
-) -> impl Future<Output = ()> + use<> {
+pub(crate) fn serve(app: Arc<App>, port: Port, health: &HealthServer) -> impl Future<Output = ()> + use<> {
     let (shutdown, metrics) = (app.shutdown.clone(), Metrics::new(&app));
     let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     if let Some(store) = &app.responses {
@@ -154,11 +149,9 @@ pub(crate) fn serve(
     }
     let memory = app.dispatcher.memory().clone();
     let gateway = Gateway {
-        embeddings: embeddings::configs(&checkpoints, port.api.runner()),
-        scorers: scores::scorers(&checkpoints, port.api.runner()),
         responses: app.responses.clone(),
         app,
-        checkpoints,
+        checkpoints: port.ui.admin.catalog.checkpoints.clone(),
         metrics,
         limiter: port.ui.admin.limiter.clone(),
         parsing: Parsing::new(processors, memory),
@@ -271,9 +264,8 @@ fn tokenizes(api: Api, answer: fn(&generation::Context, &Object) -> Result<Value
             let work = move || {
                 let mut body = shared.parse(&bytes)?;
                 images.describe(&mut body);
-                let target = adapters::model(&body)?.map(|name| shared.target(&caller, name)).transpose()?;
-                let served = target.as_ref().map_or(shared.models().first(), |target| &target.served);
-                Ok(Json(answer(&shared.context(&caller, served), &body)?).into_response())
+                let files = shared.named_or_first(&caller, &body)?;
+                Ok(Json(answer(&shared.context(&caller, &files), &body)?).into_response())
             };
             turns.run(Work::Body(size), work).await?
         };
@@ -308,10 +300,30 @@ impl Gateway {
         Ok(Client::new(&cluster, caller, api_key, self.keys.as_ref()))
     }
 
+    /// Lists the request of a caller who has been let in.
+    fn admit_call(&self, caller: &Client, call: &Call) {
+        call.authenticated(&caller.id);
+        call.count_in(self.admin.accounting.clone(), caller.account());
+        call.set_flex(self.is_flex(caller));
+    }
+
+    fn is_flex(&self, caller: &Client) -> bool {
+        self.app.cluster.read().tenant_setting(&caller.tenant, TenantSetting::FLEX) != 0
+    }
+
+    /// Refuses a tenant that is at a limit before its body is parsed. A recording needs the prompt, so the refusal then comes later.
+    fn check_limits_early(&self, caller: &Client, api: Api) -> Result<(), ApiError> {
+        if self.app.dispatcher.journal().cache.is_recording() {
+            return Ok(());
+        }
+        self.limiter.check(caller).inspect_err(|error| self.refused_early(caller, api, error))
+    }
+
     /// Opens the bill of a request that its tenant's limits have admitted.
     fn open_bill(&self, caller: &Client, model: &str, is_flex: bool, call: &Call) -> Arc<Bill> {
-        let is_flex = is_flex || self.app.cluster.read().tenant_setting(&caller.tenant, TenantSetting::FLEX) != 0;
+        let is_flex = is_flex || self.is_flex(caller);
         let bill = Bill::new(&self.admin.accounting, &self.limiter, caller, model, is_flex);
+        call.set_flex(is_flex);
         call.set_bill(bill.clone());
         bill
     }
@@ -319,7 +331,11 @@ impl Gateway {
     fn begin_call(&self, api: Api, headers: &HeaderMap) -> Arc<Call> {
         let parent = headers.get(trace::HEADER).and_then(|header| trace::Context::parse(header.to_str().ok()?));
         let proxy_id = Order::of(headers).ok().flatten().map(|order| order.id).filter(|id| *id != 0);
-        Call::begin(self.app.dispatcher.journal().clone(), api, parent, proxy_id.map(|id| api.request_number(id)))
+        let call = Call::begin(self.app.dispatcher.journal().clone(), api, parent, proxy_id.map(|id| api.request_number(id)));
+        if let Some(client_id) = headers.get(ID_HEADER) {
+            call.set_client_id(client_id.as_bytes());
+        }
+        call
     }
 
     /// Runs a handler, and writes its outcome into the request's record.
@@ -332,11 +348,13 @@ impl Gateway {
     ) -> Response {
         let respond = async {
             let answered = handler.await.map_err(|error| self.advise_retry(headers, error));
-            call.responded(answered.as_ref().err().map(|error| error.code));
+            call.responded(answered.as_ref().err());
             if answered.as_ref().is_err_and(|error| front::is_counted_elsewhere(headers, error)) {
                 call.unlist();
             }
-            self.count(api, headers, answered)
+            let is_refused = answered.is_err();
+            let response = self.count(api, headers, answered);
+            (is_refused.then(|| [(ID_HEADER, call.request_id())]), response).into_response()
         };
         respond.instrument(call.trace.log_scope()).await
     }
@@ -360,19 +378,20 @@ impl Gateway {
 
     /// Counts a request whose body was never parsed. Its model is known only if there is no other.
     fn refused_early(&self, caller: &Client, api: Api, error: &ApiError) {
-        match self.checkpoints.len() {
+        match self.models().iter().count() {
             1 => self.metrics.of_tenant(&caller.id, self.models().first().name(), api).refused(error.code),
             _ => self.metrics.tenant_refused(&caller.id, error.code),
         }
     }
 
     fn parse(&self, bytes: &[u8]) -> Result<Object, ApiError> {
-        fields::parse(bytes, self.checkpoints.values().map(|checkpoint| checkpoint.config.max_positions).max().unwrap_or(0))
+        fields::parse(bytes, self.checkpoints.all().iter().map(|files| files.checkpoint.config.max_positions).max().unwrap_or(0))
     }
 
-    fn context<'a>(&'a self, caller: &Client, served: &'a Arc<Served>) -> generation::Context<'a> {
+    fn context<'a>(&'a self, caller: &Client, files: &'a ModelFiles) -> generation::Context<'a> {
+        let ModelFiles { served, checkpoint, .. } = files;
         let (dispatcher, model) = (&self.app.dispatcher, served.name());
-        let (checkpoint, answer_max) = (&self.checkpoints[model], caller.limits.answer_tokens_max);
+        let answer_max = caller.limits.answer_tokens_max;
         generation::Context {
             rules: Rules { checkpoint, model, answer_max, tokens_max: dispatcher.tokens_max() },
             overrides: self.overrides,
@@ -386,12 +405,12 @@ impl Gateway {
     async fn generate(&self, api: Api, headers: &HeaderMap, body: Body, call: &Arc<Call>) -> Result<Response, ApiError> {
         let mut clock = Clock::start();
         let (caller, order) = (self.await_caller(headers).await?, Order::of(headers)?);
-        call.authenticated(&caller.id);
+        self.admit_call(&caller, call);
         let turns = self.parsing.of(&caller.tenant);
         let resume_bytes = order.map_or(0, |order| order.resume_bytes);
         let read = turns.read(headers, body, resume_bytes + self.image_bytes_max()).await?;
         clock.read();
-        self.limiter.check(&caller).inspect_err(|error| self.refused_early(&caller, api, error))?;
+        self.check_limits_early(&caller, api)?;
         let (mut bytes, held) = read;
         let state = match api {
             Api::Responses => self.take_history(&caller, &turns, &mut bytes, resume_bytes).await?,
@@ -406,24 +425,26 @@ impl Gateway {
         let described = images.clone();
         let (gateway, asker, required, size) = (self.clone(), caller.clone(), self.required_fingerprint(headers)?, bytes.len());
         let required_adapter = models::required_adapter(headers)?;
+        let (recorded, session) = (call.clone(), session::id(headers));
+        let is_retry = headers.get(RETRY_COUNT_HEADER).is_some_and(|count| count != "0");
         let parse = move || {
             let resume = begin::resume(order, &mut bytes)?;
             let mut body = gateway.parse(&bytes)?;
             described.describe(&mut body);
             // The response names the tier that serves it, by which other gateways price it.
-            if gateway.app.dispatcher.gateway().cluster.read().tenant_setting(&asker.tenant, TenantSetting::FLEX) != 0 {
+            if gateway.is_flex(&asker) {
                 body.insert("service_tier".into(), "flex".into());
             }
             let kept = (bytes.len() <= pause::BODY_BYTES_MAX).then(|| bytes.clone());
             drop((bytes, held));
             let target = gateway.pinned_target(&asker, gateway.model_name(&body)?, required_adapter)?;
-            let served = &target.served;
+            let (files, served) = (&target.files, &target.served);
             if required.is_some() {
                 // Another model's vocabulary and context length must not fail a stream that the next gateway can resume.
                 gateway.app.dispatcher.bind(served, required)?;
             }
-            let defaults = gateway.switched_defaults(served, required);
-            let context = generation::Context { switched_defaults: defaults.as_ref(), ..gateway.context(&asker, served) };
+            let defaults = gateway.switched_defaults(files, required);
+            let context = generation::Context { switched_defaults: defaults.as_ref(), ..gateway.context(&asker, files) };
             let keeps_states = gateway.prefix_caching && gateway.app.dispatcher.gateway().keeps_states(served);
             let excerpt = kept.as_ref().and_then(|_| millrace_api::pause::Excerpt::of(api, &mut body));
             let mut accepted = api.take(&context, &mut body, keeps_states)?;
@@ -433,12 +454,12 @@ impl Gateway {
             state.announce(accepted.1.as_mut());
             target.apply(&mut accepted.0.extras.options, &mut accepted.0.cache_salt);
             let grammar = GrammarCheck::of(&context, &body, &accepted.0)?;
-            let turn =
-                pause::Turn { api, client: &asker, served, body: kept, excerpt, images: &described, generation: &accepted.0 };
+            let turn = pause::Turn { api, client: &asker, files, body: kept, excerpt, images: &described, generation: &accepted.0 };
             let is_followed = resume.is_none() && millrace_api::pause::may_be_continued(api, &body, &accepted.0);
             let pause = if is_followed { gateway.follow(turn) } else { None };
             let mut begin = Begin::new((context.rules.checkpoint, target.name()), (api, accepted), order, resume)?;
             begin.pause = pause;
+            recorded.arrived(begin.prompts(&asker, session), served, is_retry);
             Ok::<_, ApiError>((served.clone(), target.header(), begin, grammar, state.keeper))
         };
         let read = Instant::now();

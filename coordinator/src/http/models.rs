@@ -18,15 +18,19 @@ use serde_json::{Value, json};
 
 use super::Gateway;
 use super::error::ApiError;
+use crate::models::ModelFiles;
 use millrace_api::auth::Caller;
 use millrace_api::front::{ADAPTER_CHANGED, ADAPTER_HEADER, FINGERPRINT_HEADER};
 
 pub(super) async fn list(State(gateway): State<Gateway>, headers: HeaderMap) -> Result<Json<Value>, ApiError> {
     let caller = gateway.caller(&headers)?;
-    let names = gateway.models().iter().flat_map(|served| served.listed_names().map(move |name| (served, name)));
-    let mut data: Vec<Value> = names.map(|(served, name)| gateway.model_json(&caller, served, name)).collect();
-    let adapters = gateway.app.dispatcher.gateway().adapters(&caller.tenant);
-    data.extend(adapters.iter().map(|offered| gateway.adapter_json(&caller, &offered.served, &offered.adapter)));
+    let mut data = Vec::new();
+    for files in gateway.checkpoints.all() {
+        data.extend(files.served.listed_names().map(|name| gateway.model_json(&caller, &files, name)));
+    }
+    for offered in gateway.app.dispatcher.gateway().adapters(&caller.tenant) {
+        data.extend(gateway.files(&offered.served).ok().map(|files| gateway.adapter_json(&caller, &files, &offered.adapter)));
+    }
     let (first, last) = (data.first().map(|model| model["id"].clone()), data.last().map(|model| model["id"].clone()));
     Ok(Json(json!({"object": "list", "data": data, "has_more": false, "first_id": first, "last_id": last})))
 }
@@ -37,17 +41,17 @@ pub(super) async fn get(
     Path(id): Path<String>,
 ) -> Result<Json<Value>, ApiError> {
     let caller = gateway.caller(&headers)?;
-    let Target { served, adapter, .. } = &gateway.target(&caller, &id)?;
+    let Target { served, files, adapter, .. } = &gateway.target(&caller, &id)?;
     if let Some(adapter) = adapter {
-        return Ok(Json(gateway.adapter_json(&caller, served, adapter)));
+        return Ok(Json(gateway.adapter_json(&caller, files, adapter)));
     }
-    Ok(Json(gateway.model_json(&caller, served, served.listed_names().find(|name| *name == id).unwrap_or(served.name()))))
+    Ok(Json(gateway.model_json(&caller, files, served.listed_names().find(|name| *name == id).unwrap_or(served.name()))))
 }
 
 /// The first model's tokenizer.
 pub(super) async fn tokenizer(State(gateway): State<Gateway>, headers: HeaderMap) -> Result<Json<Value>, ApiError> {
     gateway.caller(&headers)?;
-    adapters::tokenizer_info(&gateway.checkpoints[gateway.models().first().name()]).map(Json)
+    adapters::tokenizer_info(&gateway.files(gateway.models().first())?.checkpoint).map(Json)
 }
 
 /// The value of [`ADAPTER_HEADER`] in a request.
@@ -64,6 +68,7 @@ fn digest(headers: &HeaderMap, name: &'static str) -> Result<Option<[u8; 32]>, A
 /// What a request's `model` means.
 pub(super) struct Target {
     pub(super) served: Arc<Served>,
+    pub(super) files: Arc<ModelFiles>,
     adapter: Option<Adapter>,
     prefix_caching: bool,
 }
@@ -112,30 +117,50 @@ impl Gateway {
     }
 
     /// The sampling defaults of a request's weights, unless they are those of this gateway's files.
-    pub(super) fn switched_defaults(&self, served: &Arc<Served>, required: Option<Fingerprint>) -> Option<GenerationDefaults> {
-        let json = self.app.dispatcher.gateway().bind(served, required).ok()?.switched_sampling_defaults()?;
-        self.checkpoints[served.name()].generation_of(&json)
+    pub(super) fn switched_defaults(&self, files: &ModelFiles, required: Option<Fingerprint>) -> Option<GenerationDefaults> {
+        let json = self.app.dispatcher.gateway().bind(&files.served, required).ok()?.switched_sampling_defaults()?;
+        files.checkpoint.generation_of(&json)
     }
 
-    /// A request's `model`, which it may leave out if only one is served.
+    /// A request's `model`, which it may leave out if there is a default.
     pub(super) fn model_name<'a>(&'a self, body: &'a Object) -> Result<&'a str, ApiError> {
-        if let Some(name) = adapters::model(body)? {
-            return Ok(name);
-        }
-        match self.models().names()[..] {
-            [only] => Ok(only),
-            ref names => Err(ApiError::invalid("model", format!("model is required: this server has `{}`", names.join("`, `")))),
+        let name = adapters::model(body)?.or_else(|| self.models().default_model().map(|served| served.name()));
+        let names = || self.models().names().join("`, `");
+        name.ok_or_else(|| ApiError::invalid("model", format!("model is required: this server has `{}`", names())))
+    }
+
+    /// The files of a model, unless it has just been removed.
+    pub(super) fn files(&self, served: &Served) -> Result<Arc<ModelFiles>, ApiError> {
+        self.checkpoints.named(served.name()).ok_or_else(|| self.unknown_model(served.name()))
+    }
+
+    /// The files of the model that a body names, or else of the first one.
+    pub(super) fn named_or_first(&self, caller: &Caller, body: &Object) -> Result<Arc<ModelFiles>, ApiError> {
+        match adapters::model(body)? {
+            Some(name) => Ok(self.target(caller, name)?.files),
+            None => self.files(self.models().first()),
         }
     }
 
     /// Another tenant's adapter is as unknown as any other name.
     pub(super) fn target(&self, caller: &Caller, name: &str) -> Result<Target, ApiError> {
         if let Some(served) = self.models().named(name) {
-            return Ok(Target { served: served.clone(), adapter: None, prefix_caching: self.prefix_caching });
+            return self.target_of(served, None);
         }
-        let offered = self.app.dispatcher.gateway().adapter(&caller.tenant, name);
-        let offered = offered.ok_or_else(|| ApiError::no_model(name, &self.models().names().join("`, `")))?;
-        Ok(Target { served: offered.served, adapter: Some(offered.adapter), prefix_caching: self.prefix_caching })
+        let offered = self.app.dispatcher.gateway().adapter(&caller.tenant, name).ok_or_else(|| self.unknown_model(name))?;
+        self.target_of(&offered.served, Some(offered.adapter))
+    }
+
+    fn target_of(&self, served: &Served, adapter: Option<Adapter>) -> Result<Target, ApiError> {
+        let files = self.files(served)?;
+        Ok(Target { served: files.served.clone(), files, adapter, prefix_caching: self.prefix_caching })
+    }
+
+    fn unknown_model(&self, name: &str) -> ApiError {
+        if self.admin.catalog.is_wanted(name) {
+            return SubmitError::NotReady(format!("this gateway has not opened the model `{name}` yet")).into();
+        }
+        ApiError::no_model(name, &self.models().names().join("`, `"))
     }
 
     /// [`Self::target`] for a request that may require an adapter's digest. The tenant's own adapter may have come to hide the one
@@ -147,7 +172,7 @@ impl Gateway {
         let added = [&caller.tenant[..], ""].into_iter().filter_map(|tenant| gateway.adapter(tenant, name));
         let mut all = added.chain(gateway.declared_adapters());
         if let Some(offered) = all.find(|offered| offered.adapter.name == name && offered.adapter.digest == required) {
-            return Ok(Target { served: offered.served, adapter: Some(offered.adapter), prefix_caching: self.prefix_caching });
+            return self.target_of(&offered.served, Some(offered.adapter));
         }
         // Without its nodes, a gateway does not know the adapters that they declare.
         self.app.dispatcher.ready().map_err(SubmitError::NotReady)?;
@@ -157,25 +182,25 @@ impl Gateway {
         Err(ApiError { param: Some("model".into()), ..ApiError::new(StatusCode::SERVICE_UNAVAILABLE, ADAPTER_CHANGED, message) })
     }
 
-    fn adapter_json(&self, caller: &Caller, served: &Arc<Served>, adapter: &Adapter) -> Value {
-        let mut json = self.model_json(caller, served, &adapter.name);
-        json["parent"] = served.name().into();
+    fn adapter_json(&self, caller: &Caller, files: &ModelFiles, adapter: &Adapter) -> Value {
+        let mut json = self.model_json(caller, files, &adapter.name);
+        json["parent"] = files.served.name().into();
         json
     }
 
     /// The longest sequence that can run now: the context length, `request.tokens_max` and the largest KV pool all bound it.
-    pub(super) fn max_model_len(&self, served: &Arc<Served>) -> usize {
+    pub(super) fn max_model_len(&self, files: &ModelFiles) -> usize {
         let dispatcher = &self.app.dispatcher;
-        let pool = dispatcher.gateway().pool_tokens_max(Instant::now(), served).unwrap_or(usize::MAX);
-        self.checkpoints[served.name()].config.max_positions.min(dispatcher.tokens_max()).min(pool)
+        let pool = dispatcher.gateway().pool_tokens_max(Instant::now(), &files.served).unwrap_or(usize::MAX);
+        files.checkpoint.config.max_positions.min(dispatcher.tokens_max()).min(pool)
     }
 
-    fn model_json(&self, caller: &Caller, served: &Arc<Served>, name: &str) -> Value {
-        let takes_images = matches!(self.checkpoints[served.name()].vision(), Ok(Some(_)));
+    fn model_json(&self, caller: &Caller, files: &ModelFiles, name: &str) -> Value {
+        let takes_images = matches!(files.checkpoint.vision(), Ok(Some(_)));
         let modalities: &[&str] = if takes_images { &["text", "image"] } else { &["text"] };
         json!({
             "id": name, "object": "model", "created": 0, "owned_by": "millrace",
-            "max_model_len": self.max_model_len(served), "input_modalities": modalities,
+            "max_model_len": self.max_model_len(files), "input_modalities": modalities,
             "max_tokens": Some(caller.limits.answer_tokens_max).filter(|tokens| *tokens > 0),
             // Anthropic's clients read these.
             "type": "model", "display_name": name, "created_at": "1970-01-01T00:00:00Z", "lifecycle": "active",

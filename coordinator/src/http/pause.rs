@@ -12,7 +12,6 @@ use millrace_api::adapters::Api;
 use millrace_api::generation::Generation;
 use millrace_api::pause::{self, Answer, Asked};
 use millrace_api::transcript::{End, Token};
-use millrace_control::models::Served;
 use millrace_control::pause::{Answered, Files, Outcome};
 use millrace_control::types::{RequestSpec, RequestStats, Timings};
 use millrace_types::ids::{RequestId, TokenId};
@@ -22,6 +21,7 @@ use tokio::sync::Semaphore;
 
 use super::Gateway;
 use super::images::Images;
+use crate::models::ModelFiles;
 use crate::tenant::{Client, TenantId};
 
 /// The largest body that is rendered again: about a million tokens.
@@ -60,7 +60,7 @@ struct Kept {
 pub(super) struct Turn<'a> {
     pub api: Api,
     pub client: &'a Client,
-    pub served: &'a Arc<Served>,
+    pub files: &'a Arc<ModelFiles>,
     /// With its stored history, and without its images. `None` beyond [`BODY_BYTES_MAX`].
     pub body: Option<Bytes>,
     pub excerpt: Option<pause::Excerpt>,
@@ -73,7 +73,7 @@ pub(super) struct Pause {
     gateway: Gateway,
     api: Api,
     client: Client,
-    served: Arc<Served>,
+    files: Arc<ModelFiles>,
     body: Bytes,
     excerpt: Option<pause::Excerpt>,
     images: Images,
@@ -123,7 +123,7 @@ impl Drop for Kept {
 impl Gateway {
     /// Keeps what the next question's history is rendered from, if there is memory for it.
     pub(super) fn follow(&self, turn: Turn) -> Option<Box<Pause>> {
-        let Turn { api, client, served, body, excerpt, images, generation } = turn;
+        let Turn { api, client, files, body, excerpt, images, generation } = turn;
         let rules = self.app.dispatcher.gateway();
         if !self.prefix_caching || !rules.prefills_during_pauses() {
             return None;
@@ -143,7 +143,7 @@ impl Gateway {
             gateway: self.clone(),
             api,
             client: client.clone(),
-            served: served.clone(),
+            files: files.clone(),
             body,
             excerpt,
             images: images.clone(),
@@ -191,7 +191,7 @@ impl Pause {
             gateway,
             api,
             client,
-            served,
+            files,
             body,
             excerpt,
             images,
@@ -204,7 +204,7 @@ impl Pause {
             kept: _kept,
         } = self;
         let unbound = gateway.app.dispatcher.gateway();
-        let Ok(rules) = unbound.bind(&served, None) else { return unbound.routing.pauses.count(Outcome::NoNode) };
+        let Ok(rules) = unbound.bind(&files.served, None) else { return unbound.routing.pauses.count(Outcome::NoNode) };
         let mut outcome = Outcome::Unchanged;
         let read_body = || {
             let Ok(mut body) = gateway.parse(&body) else {
@@ -214,10 +214,10 @@ impl Pause {
             images.describe(&mut body);
             Some(body)
         };
-        let context = gateway.context(&client, &served);
+        let context = gateway.context(&client, &files);
         let has_reasoning = answer.has_reasoning();
         let answered = Answered { prompt: &prompt, images: &prompt_images, answer: &tokens, has_reasoning, is_marked, timings };
-        let asked = Asked { api, context: &context, prompt: &prompt, keeps_states: rules.keeps_states(&served) };
+        let asked = Asked { api, context: &context, prompt: &prompt, keeps_states: rules.keeps_states(&files.served) };
         let is_rewritten = |next: &[TokenId]| answered.is_rewritten(next, context.block_tokens as usize);
         let excerpt = excerpt.and_then(|excerpt| gateway.parse(excerpt.json()).ok());
         if excerpt.and_then(|excerpt| pause::grown_prompt(asked, excerpt, &answer)).is_some_and(|next| !is_rewritten(&next)) {

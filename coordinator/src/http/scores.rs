@@ -1,6 +1,5 @@
 //! `/v1/rerank` and `/v1/score`. To the nodes, a reranker's pair is a prompt that samples one token and reports log probabilities.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::body::Body;
@@ -10,8 +9,6 @@ use axum::response::Response;
 use axum::routing::{MethodRouter, post};
 use millrace_api::adapters::{Api, ScoreRequest, ScoreRoute, Scorer};
 use millrace_api::fields::Object;
-use millrace_api::options;
-use millrace_checkpoint::Checkpoint;
 use millrace_control::types::RequestSpec;
 use millrace_types::ids::TokenId;
 use millrace_types::message::{Logprobs, Scores, TOP_LOGPROBS_MAX};
@@ -22,22 +19,10 @@ use super::parsing::Work;
 use super::respond::unix_seconds;
 use super::{Gateway, embeddings};
 use crate::journal::Call;
-use crate::models::Checkpoints;
 use crate::tenant::Client;
 
 /// Memory for writing a result, and each byte of a document that it repeats.
 const WRITTEN_BYTES: [usize; 2] = [1024, 4];
-
-/// How each model scores, or why it does not.
-pub(super) type Scorers = Arc<BTreeMap<String, Result<Scorer, String>>>;
-
-pub(super) fn scorers(checkpoints: &Checkpoints, runner: Option<options::Runner>) -> Scorers {
-    let scorer = |files: &Checkpoint| match files.reranker().map_err(|error| error.to_string())? {
-        Some(reranker) => Ok(Scorer::Reranker(reranker)),
-        None => embeddings::config(files, runner).map(Scorer::Cosine),
-    };
-    Arc::new(checkpoints.iter().map(|(name, files)| (name.clone(), scorer(files))).collect())
-}
 
 pub(super) fn route(route: ScoreRoute) -> MethodRouter<Gateway> {
     post(async move |State(gateway): State<Gateway>, headers: HeaderMap, body: Body| {
@@ -51,8 +36,10 @@ impl Gateway {
     /// The first model is the default if it is made for scores. A chat model's scores would look valid and mean nothing.
     fn scoring_model_name<'a>(&'a self, body: &'a Object) -> Result<&'a str, ApiError> {
         let first = self.models().first().name();
-        let is_made_for_scores =
-            || matches!(self.scorers[first], Ok(Scorer::Reranker(_))) || self.checkpoints[first].declares_embeddings();
+        let is_made_for_scores = || {
+            let files = self.checkpoints.named(first);
+            files.is_some_and(|files| matches!(files.scorer, Ok(Scorer::Reranker(_))) || files.checkpoint.declares_embeddings())
+        };
         match self.model_name(body) {
             Err(_) if body.get("model").is_none_or(serde_json::Value::is_null) && is_made_for_scores() => Ok(first),
             named => named,
@@ -63,8 +50,8 @@ impl Gateway {
         let read = move |gateway: &Self, caller: &Client, body: &Object| {
             let target = gateway.target(caller, gateway.scoring_model_name(body)?)?;
             let refuse = |reason: String| ApiError::invalid("model", format!("this model gives no scores: {reason}"));
-            let scorer = gateway.scorers[target.served.name()].clone().map_err(refuse)?;
-            Ok((ScoreRequest::read(&gateway.context(caller, &target.served), scorer, route, body)?, target))
+            let scorer = target.files.scorer.clone().map_err(refuse)?;
+            Ok((ScoreRequest::read(&gateway.context(caller, &target.files), scorer, route, body)?, target))
         };
         let (caller, turns, (request, target)) = self.read_batch(headers, body, call, read).await?;
         let batch = Batch {
@@ -77,7 +64,7 @@ impl Gateway {
         };
         let (mut runner, inputs) = (self.admit_batch(&caller, &target, batch, "rerank").await?, batch.inputs);
         let is_cosine = matches!(request.scorer, Scorer::Cosine(_));
-        let numbers = if is_cosine { inputs.len() * self.checkpoints[target.served.name()].config.hidden_size } else { 0 };
+        let numbers = if is_cosine { inputs.len() * target.files.checkpoint.config.hidden_size } else { 0 };
         let (memory, written_bytes) = (turns.hold(), inputs.len() * WRITTEN_BYTES[0] + request.repeated_bytes() * WRITTEN_BYTES[1]);
         memory.grow((batch.tokens() + numbers) * size_of::<f32>() + request.repeated_bytes())?;
         runner.begin();

@@ -12,7 +12,6 @@ use std::time::Instant;
 use millrace_checkpoint::TokenCache;
 use millrace_control::hash_cache::HashCache;
 use millrace_control::history::{Diagnosis, Explanation, Found, History, Summary, Survey, Tally, Timeline};
-use millrace_control::models::Models;
 use millrace_control::route::{CostModel, Decision, Speed};
 use millrace_control::types::RequestSpec;
 use millrace_telemetry::trace::unix_ms;
@@ -21,7 +20,8 @@ use millrace_types::message::{Evict, LossReport, Pooling, ShortLoad};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-pub(crate) use self::trace::{Recording, Row, Sharing};
+pub(super) use self::trace::Arrival;
+use self::trace::{Recording, Row};
 use crate::models::Checkpoints;
 use crate::state::SharedCluster;
 use crate::tenant::TenantId;
@@ -37,7 +37,7 @@ pub(crate) struct CacheLog {
     pub(crate) history: Mutex<History>,
     pub(crate) tokens: TokenCache,
     hashes: HashCache,
-    pub(crate) recording: Mutex<Recording>,
+    recording: Mutex<Recording>,
     totals: Mutex<BTreeMap<Account, Timeline<Tally>>>,
     /// By model.
     speeds: Mutex<BTreeMap<String, Speed>>,
@@ -46,8 +46,7 @@ pub(crate) struct CacheLog {
     unsent: Mutex<(Vec<Arc<Summary>>, u64)>,
     has_unsent: Notify,
     cluster: SharedCluster,
-    /// The models that have recurrent layers or sliding windows.
-    with_states: BTreeSet<String>,
+    checkpoints: Checkpoints,
     is_enabled: bool,
 }
 
@@ -60,8 +59,6 @@ pub(crate) struct Prompt {
     pub summary: Summary,
     pub survey: Survey,
     pub found: Found,
-    /// The hash of the client's session id, or 0.
-    session: u64,
     /// Known from the first token on.
     pub short_loads: Vec<ShortLoad>,
 }
@@ -78,8 +75,6 @@ pub(super) struct Outcome<'a> {
 pub(super) struct Explained {
     pub miss: Explanation,
     pub diagnosis: Option<Diagnosis>,
-    /// `None` unless a trace is being recorded.
-    pub sharing: Option<Sharing>,
 }
 
 impl Default for CacheLog {
@@ -96,19 +91,25 @@ impl Default for CacheLog {
             unsent: Mutex::default(),
             has_unsent: Notify::new(),
             cluster: SharedCluster::default(),
-            with_states: BTreeSet::new(),
+            checkpoints: Checkpoints::default(),
             is_enabled: true,
         }
     }
 }
 
 impl CacheLog {
-    pub(crate) fn new(cluster: SharedCluster, models: &Models, checkpoints: &Checkpoints, is_enabled: bool) -> Self {
-        let with_states = models.iter().filter(|served| {
-            let spec = checkpoints[served.name()].spec();
-            !spec.placement.recurrent_layers.is_empty() || spec.kv_windows(served.declared.layout).is_some()
-        });
-        Self { cluster, with_states: with_states.map(|served| served.name().to_owned()).collect(), is_enabled, ..Self::default() }
+    pub(crate) fn new(cluster: SharedCluster, checkpoints: Checkpoints, is_enabled: bool) -> Self {
+        Self { cluster, checkpoints, is_enabled, ..Self::default() }
+    }
+
+    pub(crate) fn is_recording(&self) -> bool {
+        self.recording.lock().is_on(Instant::now())
+    }
+
+    pub(super) fn record_rows(&self, rows: Vec<Row>) {
+        for row in rows {
+            self.recording.lock().push(Instant::now(), row);
+        }
     }
 
     /// `None` without prefix caching, where no two requests share a block hash.
@@ -120,7 +121,7 @@ impl CacheLog {
     pub(crate) fn prompt(&self, spec: &RequestSpec, model: &str, block_tokens: u16, survey: Survey) -> Option<Prompt> {
         let mut summary = Summary::of(spec, model, block_tokens, &survey)?;
         let mut found = Found {
-            has_states: self.with_states.contains(model),
+            has_states: self.checkpoints.named(model).is_some_and(|files| files.has_states),
             bypasses_cache: spec.options.logits.prompt_logprobs.is_some()
                 || spec.options.pooling.is_some_and(|pooling| pooling != Pooling::Last),
             ..Found::default()
@@ -129,7 +130,7 @@ impl CacheLog {
             found.start = self.history.lock().start(unix_ms(Instant::now()), &summary);
             summary.find_anchors(spec, found.start);
         }
-        Some(Prompt { summary, survey, found, session: spec.session, short_loads: Vec::new() })
+        Some(Prompt { summary, survey, found, short_loads: Vec::new() })
     }
 
     /// Changes nothing.
@@ -144,15 +145,13 @@ impl CacheLog {
     pub(super) fn computed(&self, prompt: Prompt, outcome: &Outcome) -> Explained {
         let miss = self.explain(&prompt);
         let now = Instant::now();
-        let is_recording = self.recording.lock().is_on(now);
-        let sharing = is_recording.then(|| Sharing::of(&prompt));
         let Prompt { mut summary, survey, found, .. } = prompt;
         summary.note_outcome(unix_ms(now), &miss);
         let speed = self.measured_speed(&summary.model, outcome.decision.prefill_speed);
         let own = Tally::of(summary.tokens, &miss, outcome.tiers, speed);
         self.count(&summary.model, outcome.tenant, summary.at_ms, &own);
         if !self.is_enabled {
-            return Explained { miss, diagnosis: None, sharing };
+            return Explained { miss, diagnosis: None };
         }
         let (summary, mut history) = (Arc::new(summary), self.history.lock());
         let diagnosis = outcome.compared.map(|id| history.diagnose(&summary, &survey, found.cached_tokens, id));
@@ -164,7 +163,7 @@ impl CacheLog {
             unsent.push(summary);
             self.has_unsent.notify_one();
         }
-        Explained { miss, diagnosis, sharing }
+        Explained { miss, diagnosis }
     }
 
     /// Counts the prompt tokens that a later attempt has computed again.

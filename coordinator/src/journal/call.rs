@@ -3,39 +3,56 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
+use axum::http::StatusCode;
 use millrace_api::adapters::Api;
 use millrace_api::error::ApiError;
+use millrace_api::request_id;
+use millrace_cluster::cluster::usage::{Account, Quantity};
 use millrace_control::history::{Diagnosis, Explanation};
 use millrace_control::models::Served;
 use millrace_control::place::Placement;
 use millrace_control::request::RequestState;
-use millrace_control::types::{FailureKind, NodeEvent, Output};
+use millrace_control::types::{FailureKind, NodeEvent, Output, RequestSpec};
+use millrace_control::wait_log::WaitLog;
 use millrace_telemetry as telemetry;
 use millrace_telemetry::trace::Context;
 use millrace_types::ids::{AttemptId, NodeId, RequestId};
 use millrace_types::message::{Finish, PrefillStats, ScoredToken};
 use parking_lot::Mutex;
 
-use super::cache::{Outcome, Row};
+use super::cache::{Arrival, Outcome};
+use super::search::client_id;
 use super::{ATTEMPTS_KEPT_MAX, Asked, Attempt, Choice, End, Journal, Record, Totals};
-use crate::accounting::Bill;
+use crate::accounting::{Accounting, Bill};
 use crate::tenant::TenantId;
 
-#[derive(Debug)]
+const REFUSAL_CHARS_MAX: usize = 300;
+
 pub(crate) struct Call {
     journal: Arc<Journal>,
     record: Arc<Mutex<Record>>,
     pub(crate) trace: Context,
     /// Set once the tenant's limits have admitted the request.
     bill: OnceLock<Arc<Bill>>,
+    /// Where a refusal or a late answer is counted. The account has no model and no tier yet.
+    usage: OnceLock<(Arc<Accounting>, Account)>,
+}
+
+impl std::fmt::Debug for Call {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.record.fmt(formatter)
+    }
 }
 
 impl Call {
     /// A request whose headers have just arrived. `proxy_id` is its id at the failover proxy.
     pub(crate) fn begin(journal: Arc<Journal>, api: Api, parent: Option<Context>, proxy_id: Option<u128>) -> Arc<Self> {
         let trace = Context::begin_or(parent, proxy_id.unwrap_or_else(rand::random));
+        let arrived = Instant::now();
         let record = Record {
-            id: RequestId(rand::random()),
+            id: RequestId(proxy_id.unwrap_or_else(rand::random)),
+            at_us: journal.arrival_us(arrived),
+            client_id: None,
             api,
             operation: None,
             is_streamed: false,
@@ -45,10 +62,13 @@ impl Call {
             model: None,
             adapter: None,
             vllm: None,
-            arrived: Instant::now(),
+            arrived,
             tokenize: None,
             hold: None,
+            wait_log: WaitLog::default(),
             asked: None,
+            is_flex: false,
+            arrivals: Vec::new(),
             resumed: false,
             choices: Vec::new(),
             attempts: Vec::new(),
@@ -61,9 +81,38 @@ impl Call {
             finish_reasons: Vec::new(),
             answered: false,
             error: None,
+            refusal: None,
             ended: None,
         };
-        Arc::new(Self { journal, record: Arc::new(Mutex::new(record)), trace, bill: OnceLock::new() })
+        Arc::new(Self { journal, record: Arc::new(Mutex::new(record)), trace, bill: OnceLock::new(), usage: OnceLock::new() })
+    }
+
+    pub(crate) fn set_client_id(&self, header: &[u8]) {
+        self.record.lock().client_id = client_id(&String::from_utf8_lossy(header));
+    }
+
+    pub(crate) fn count_in(&self, accounting: Arc<Accounting>, account: Account) {
+        assert!(self.usage.set((accounting, account)).is_ok(), "a request has one account");
+    }
+
+    pub(crate) fn set_flex(&self, is_flex: bool) {
+        self.record.lock().is_flex = is_flex;
+    }
+
+    /// The log of its waits, for the first choice. The others would mix theirs into it.
+    pub(crate) fn wait_log(&self) -> Option<WaitLog> {
+        let record = self.record.lock();
+        record.choices.is_empty().then(|| record.wait_log.clone())
+    }
+
+    /// Keeps its prompts for a trace, if one is being recorded. They are made only then. O(tokens).
+    pub(crate) fn arrived(&self, prompts: impl Iterator<Item = RequestSpec>, model: &Served, is_retry: bool) {
+        if self.journal.cache.is_recording() {
+            let arrivals = prompts.filter_map(|spec| Arrival::of(&spec, model.declared.layout.block_tokens, is_retry)).collect();
+            let mut record = self.record.lock();
+            record.arrivals = arrivals;
+            record.model = Some(model.name().to_owned());
+        }
     }
 
     pub(crate) fn set_bill(&self, bill: Arc<Bill>) {
@@ -146,10 +195,13 @@ impl Call {
             (Some(since..Instant::now()), Some(model.name().to_owned()), record.operation.is_none().then_some(vllm));
     }
 
-    /// The handler returns a response, or an error with this code.
-    pub(crate) fn responded(&self, error: Option<&'static str>) {
+    /// The handler returns a response, or this error.
+    pub(crate) fn responded(&self, error: Option<&ApiError>) {
         let mut record = self.record.lock();
-        (record.answered, record.error) = (error.is_none(), record.error.or(error));
+        record.answered = error.is_none();
+        if let Some(error) = error {
+            record.fail(error);
+        }
     }
 
     /// A choice is about to be placed.
@@ -187,7 +239,7 @@ impl Call {
             prompt: None,
             charged_uncached_tokens: 0,
             is_measured: false,
-            sharing: None,
+            cached_tokens: 0,
             over: false,
         });
     }
@@ -250,12 +302,12 @@ impl Call {
         // Usage keeps the hit that the first attempt would have had.
         let found_tokens = attempt.prefilled.as_ref().map_or(cached_tokens, |(_, stats)| stats.cached_tokens);
         prompt.found.cached_tokens = found_tokens.min(choice.prompt_tokens);
+        choice.cached_tokens = prompt.found.cached_tokens;
         record.totals.written_tokens +=
             (choice.prompt_tokens / attempt.block_tokens * attempt.block_tokens).saturating_sub(cached_tokens);
         let compared = record.compared.filter(|_| index == 0);
         let outcome = Outcome { tenant: &record.tenant, decision: &attempt.routed.decision, tiers: &attempt.tiers, compared };
         let explained = self.journal.cache.computed(*prompt, &outcome);
-        choice.sharing = explained.sharing;
         record.diagnosis = record.diagnosis.or(explained.diagnosis);
         record.miss = record.miss.take().into_iter().chain([explained.miss]).max_by_key(Explanation::computed_tokens);
     }
@@ -356,9 +408,9 @@ impl Call {
             }
             Output::Failed { kind: FailureKind::SlowClient, .. } => record.end_choice(now, choice, "cancelled"),
             Output::Failed { kind, reason, detail } => {
-                let code = ApiError::failed_for(*kind, *reason, detail).code;
-                record.error.get_or_insert(code);
-                record.end_choice(now, choice, code);
+                let error = ApiError::failed_for(*kind, *reason, detail);
+                record.fail(&error);
+                record.end_choice(now, choice, error.code);
             }
         }
     }
@@ -381,36 +433,59 @@ impl Call {
     }
 }
 
+impl Call {
+    /// Adds a refusal or a late answer to the tenant's usage.
+    fn count_miss(&self, record: &Record) {
+        let Some((accounting, account)) = self.usage.get() else { return };
+        let quantity = match (record.is_refused(), record.is_late()) {
+            (true, _) => Quantity::Refused,
+            (false, true) => Quantity::Late,
+            (false, false) => return,
+        };
+        let model = record.model.clone().unwrap_or_default();
+        accounting.count(Account { model, is_flex: record.is_flex, ..account.clone() }, quantity);
+    }
+}
+
 impl Drop for Call {
     fn drop(&mut self) {
-        let (record, now) = (&mut *self.record.lock(), Instant::now());
+        let (mut record, now) = (self.record.lock(), Instant::now());
         let complete = record.answered && record.finish_reasons.len() == record.choices.len();
         record.ended = Some((now, record.error.unwrap_or(if complete { "ok" } else { "cancelled" })));
         (0..record.choices.len()).for_each(|choice| record.end_choice(now, choice, "cancelled"));
         record.export();
+
         // The journal holds the other reference, unless the request is not listed.
-        if Arc::strong_count(&self.record) > 1 {
-            self.journal.count_end(now, record);
+        let is_listed = Arc::strong_count(&self.record) > 1;
+        if is_listed {
+            self.journal.count_end(now, &record);
+            self.count_miss(&record);
+            self.journal.cache.record_rows(record.take_trace_rows());
         }
+
         record.attempts.truncate(ATTEMPTS_KEPT_MAX);
         record.attempts.shrink_to_fit();
-        for choice in std::mem::take(&mut record.choices) {
-            let Some(sharing) = choice.sharing else { continue };
-            let row = Row {
-                timestamp: telemetry::trace::unix_ms(record.arrived),
-                duration_ms: now.duration_since(record.arrived).as_millis() as u64,
-                input_length: choice.prompt_tokens,
-                output_length: choice.output_tokens.max(1),
-                sharing,
-                model: record.model.clone().unwrap_or_default(),
-                tenant: record.tenant.name.clone(),
-            };
-            self.journal.cache.recording.lock().push(now, row);
+        record.choices = Vec::new();
+        if let Some(archive) = self.journal.archive.get().filter(|_| is_listed) {
+            archive.add(&record.tenant, record.at_us, self.record.clone());
         }
     }
 }
 
 impl Record {
+    /// The first error counts. A gateway words every 429 and 503 itself, so their messages quote no request.
+    fn fail(&mut self, error: &ApiError) {
+        if self.error.is_some() {
+            return;
+        }
+        self.error = Some(error.code);
+
+        let is_refusal = [StatusCode::TOO_MANY_REQUESTS, StatusCode::SERVICE_UNAVAILABLE].contains(&error.status);
+        if is_refusal && self.first_token.is_none() && !self.resumed {
+            self.refusal = Some(request_id::redact(&error.message).chars().take(REFUSAL_CHARS_MAX).collect());
+        }
+    }
+
     fn choice(&self, id: RequestId) -> Option<usize> {
         self.choices.iter().rposition(|choice| choice.id == id)
     }

@@ -62,7 +62,7 @@ impl Record {
         span.count("gen_ai.usage.output_tokens", self.totals.output_tokens);
         span.count("millrace.retries", self.totals.retries);
         span.set("millrace.resumed", self.resumed);
-        self.first_token.into_iter().for_each(|at| span.count("millrace.ttft_us", self.offset_us(at)));
+        self.ttft_us().into_iter().for_each(|us| span.count("millrace.ttft_us", us));
     }
 
     fn route_span(&self, attempt: &Attempt) -> Span {

@@ -107,9 +107,13 @@ fn the_history_shows_a_slow_request_before_it_ends_and_counts_it_once() {
     let journal: Arc<Journal> = Arc::default();
     let [answered, abandoned] = [begin(&journal), begin(&journal)];
     let (request, _) = (placed(&answered, 9), placed(&abandoned, 10));
-    journal.records.lock().iter().for_each(|record| record.lock().arrived -= std::time::Duration::from_secs(21));
+    for record in journal.records.lock().iter() {
+        let mut record = record.lock();
+        record.arrived -= std::time::Duration::from_secs(21);
+        record.at_us -= 21_000_000;
+    }
     let counts = || {
-        let history = journal.history(Some(&TenantId::of("acme", 1)));
+        let history = journal.recent_charts(Some(&TenantId::of("acme", 1)));
         let slow = |classes: &serde_json::Map<String, Value>| {
             assert!(classes.keys().all(|us| us.parse::<u64>().unwrap() >= 20_000_000), "{classes:?}");
             classes.values().filter_map(Value::as_u64).sum()
@@ -123,7 +127,7 @@ fn the_history_shows_a_slow_request_before_it_ends_and_counts_it_once() {
     assert_eq!(counts(), [2, 1, 1, 1, 1, 0, 0]);
     drop((answered, abandoned));
     assert_eq!(counts(), [2, 0, 0, 0, 1, 2, 1]);
-    assert!(journal.history(Some(&TenantId::of("other", 2))).is_empty());
+    assert!(journal.recent_charts(Some(&TenantId::of("other", 2))).is_empty());
 }
 
 #[test]
@@ -152,6 +156,6 @@ fn the_journal_is_bounded_and_keeps_what_still_runs() {
     assert_eq!((outcomes.len(), outcomes.last()), (RECORDS_MAX, Some(&"running")));
     (0..40).for_each(|id| drop(placed(&running, id)));
     drop(running);
-    let kept = journal.newest(1, |record| record.has_id(0), |record| (record.totals.choices, record.attempts.len()));
+    let kept = journal.newest(1, |record| record.id.0 == 0, |record| (record.totals.choices, record.attempts.len()));
     assert_eq!(kept, [(40, ATTEMPTS_KEPT_MAX)]);
 }

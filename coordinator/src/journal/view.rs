@@ -1,12 +1,13 @@
 //! Records as the admin API shows them. Times are microseconds from the request's arrival.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use millrace_admin::requests::{self, AttemptTransfer, CacheHit, Phase, RequestRecord, Transfer};
+use millrace_admin::requests::{self, AttemptTransfer, CacheHit, Phase, RequestRecord, Transfer, Waited};
 use millrace_admin::routes::Placement;
 use millrace_control::place::Route;
-use millrace_telemetry::trace::unix_ms;
+use millrace_control::wait_log::Wait;
 
 use super::{Attempt, Record};
 
@@ -18,10 +19,14 @@ impl Record {
             let (at, stats) = attempt.transferred.as_ref()?;
             Some(Transfer { from: attempt.prefill.clone(), to: stats.node.clone(), bytes: stats.bytes, at_us: self.offset_us(*at) })
         });
-        RequestRecord {
+        let slo = self.asked.and_then(|asked| asked.slo);
+        let waited =
+            |wait: Wait| Waited { reason: wait.reason.as_str().to_owned(), node: wait.node, duration_us: wait.duration_us };
+        let mut record = RequestRecord {
             id: self.request_id(),
             trace_id: self.trace.trace_id().to_string(),
-            at_ms: unix_ms(self.arrived),
+            client_request_id: self.client_id.clone(),
+            at_ms: self.at_us / 1000,
             tenant: self.tenant.name.clone(),
             model: self.model.clone(),
             adapter: self.adapter.clone(),
@@ -39,12 +44,20 @@ impl Record {
             transfers: transfers.collect(),
             retries: totals.retries,
             admission_wait_us: self.admission_wait().map(|wait| wait.end.saturating_duration_since(wait.start).as_micros() as u64),
-            ttft_us: self.first_token.map(|at| self.offset_us(at)),
-            itl_us: totals.gaps_us.checked_div(totals.gaps.into()),
+            ttft_us: self.ttft_us(),
+            itl_us: self.itl_us(),
             itl_max_us: (totals.gaps > 0).then_some(totals.gap_max_us),
             total_us: self.total_us(),
+            waits: self.wait_log.waits(self.end()).into_iter().map(waited).collect(),
+            refusal: self.refusal.clone(),
+            slo_ttft_us: slo.map(|slo| slo.ttft_us).filter(|us| *us < u64::MAX),
+            slo_tpot_us: slo.map(|slo| slo.tpot_us).filter(|us| *us < u64::MAX),
+            met_slo: self.has_met_slo(),
+            bottleneck: self.bottleneck().map(str::to_owned),
             ..RequestRecord::default()
-        }
+        };
+        record.earlier_nodes = earlier_nodes(&record, self.attempts.iter().flat_map(|own| [own.prefill.as_str(), own.decoder()]));
+        record
     }
 
     /// The waterfall. The gateway's own phases have no `node`.
@@ -104,11 +117,11 @@ impl Record {
 }
 
 impl Attempt {
-    fn decoder(&self) -> &str {
+    pub(super) fn decoder(&self) -> &str {
         self.decode.as_ref().unwrap_or(&self.prefill)
     }
 
-    fn phases(&self) -> Vec<(&'static str, Range<Instant>, &str)> {
+    pub(super) fn phases(&self) -> Vec<(&'static str, Range<Instant>, &str)> {
         let (sent, end) = (self.route.end, self.ended.as_ref().map_or_else(Instant::now, |end| end.at));
         let before = |at: Instant, us| at.checked_sub(Duration::from_micros(us)).map_or(sent, |start| start.max(sent));
         // Until its first token, a node does not say whether the prompt waits or is computed.
@@ -135,4 +148,10 @@ impl Attempt {
         let found = prefill.chain(decode).filter(|(_, _, tokens)| *tokens > 0);
         found.map(|(node, tier, tokens)| CacheHit { node: node.clone(), tier: tier.to_owned(), tokens }).collect()
     }
+}
+
+/// Of the nodes of all attempts, those that the last has not used.
+pub(super) fn earlier_nodes<'a>(record: &RequestRecord, nodes: impl Iterator<Item = &'a str>) -> Vec<String> {
+    let is_last = |node: &str| [&record.prefill, &record.decode].iter().any(|last| last.as_deref() == Some(node));
+    BTreeSet::from_iter(nodes.filter(|node| !is_last(node))).into_iter().map(str::to_owned).collect()
 }

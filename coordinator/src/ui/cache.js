@@ -25,6 +25,8 @@ const TENANTS_MAX = 10;
 
 // The models whose tables by tenant and tier are open. Each poll draws them anew.
 const opened = new Set();
+let chosen = null;
+let latest = null;
 
 const percent = (share) => (share == null ? "–" : `${(100 * share).toFixed(1)} %`);
 
@@ -100,11 +102,29 @@ function ofModel(model, report) {
   ];
 }
 
+// One model is shown at a time: the chosen one, or else the busiest.
+function choose(models) {
+  const menu = $("cache-model");
+  const names = models.map((model) => model.model).toSorted();
+  if ([...menu.options].map((option) => option.value).join() !== names.join()) menu.replaceChildren(...names.map((name) => new Option(name)));
+  menu.hidden = models.length < 2;
+
+  const model = models.find((model) => model.model === chosen) ?? models.toSorted((a, b) => b.prompt_tokens - a.prompt_tokens)[0];
+  menu.value = model?.model;
+  return model ? [model] : [];
+}
+
 export function drawCache(report) {
-  const models = report.models.toSorted((a, b) => b.prompt_tokens - a.prompt_tokens);
+  latest = report;
+  const { models } = report;
   const partial = [...report.missing, ...report.restarted];
   const note = partial.length > 0 && [html("p", { class: "warn" }, `Some requests of ${partial.join(", ")} are not counted.`)];
   // The report appears with the first request. It then stays, since its menu may choose a period without any.
   if (models.some((model) => model.prompt_tokens)) $("cache").hidden = false;
-  $("cache-report").replaceChildren(...models.flatMap((model) => ofModel(model, report)), ...(note || []));
+  $("cache-report").replaceChildren(...choose(models).flatMap((model) => ofModel(model, report)), ...(note || []));
 }
+
+$("cache-model").addEventListener("change", (event) => {
+  chosen = event.target.value;
+  drawCache(latest);
+});

@@ -1,4 +1,4 @@
-// Charts of the last 15 minutes, or since the first request in them. Each headline is of the last minute.
+// The charts of the traffic: live for the last 15 minutes, or of a past period.
 
 import { $, duration, html, size, span, sum, svg } from "./common.js";
 
@@ -40,7 +40,7 @@ const CHARTS = [
   {
     title: "Requests",
     format: (value) => `${digits(value)}/s`,
-    lines: { errors: rate("errors"), ended: rate("requests"), arrived: arrivals },
+    lines: { errors: rate("errors"), late: rate("late"), ended: rate("requests"), arrived: arrivals },
     note: (slice) => span(total(slice, "errors") ? "bad" : "muted", `${percent(share("errors", "requests")(slice) ?? 0)} errors`),
   },
   latency("Time to first token", "ttft_us", ["waiting_us", "unanswered_us"]),
@@ -62,18 +62,18 @@ function pathOf(values, top) {
   return values.map(step).join("");
 }
 
-function plot(chart, slices) {
-  const minutes = (slices.length * BUCKET_MS) / 60_000;
+// `times` are the labels of the axis.
+function plot(chart, slices, times) {
   const lines = Object.entries(chart.lines).map(([name, value]) => [name, slices.map((slice) => (slice.isDrawn ? value(slice) : null))]);
   const most = Math.max(...lines.flatMap(([, values]) => values));
   const top = chart.top ?? (most > 0 ? (chart.round ?? roundUp)(most) : 1);
   const tip = (slice, x) => {
     const values = lines.filter(([, values]) => values[x] != null).map(([name, values]) => `${name} ${chart.format(values[x])}`);
-    return svg("rect", { x, y: 0, width: 1, height: 1 }, svg("title", {}, [new Date(slice.at_ms).toLocaleTimeString("en-GB"), ...values].join("\n")));
+    return svg("rect", { x, y: 0, width: 1, height: 1 }, svg("title", {}, [new Date(slice.at_ms).toLocaleString("en-GB"), ...values].join("\n")));
   };
   const area = svg(
     "svg",
-    { viewBox: `0 0 ${slices.length} 1`, preserveAspectRatio: "none", role: "img", "aria-label": `${chart.title}, last ${minutes} minutes` },
+    { viewBox: `0 0 ${slices.length} 1`, preserveAspectRatio: "none", role: "img", "aria-label": `${chart.title}, from ${times[0]} to ${times.at(-1)}` },
     svg("path", { class: "grid", d: [0, 0.5, 1].map((y) => `M0,${y}H${slices.length}`).join("") }),
     lines.map(([name, values]) => svg("path", { class: name, d: pathOf(values, top) })),
     slices.map(tip),
@@ -81,10 +81,37 @@ function plot(chart, slices) {
   const labels = (kind, texts) => html("div", { class: kind }, texts.map((text) => span("", text)));
   const ticks = most > 0 || chart.top ? [chart.format(top), chart.format(top / 2), "0"] : ["", "", "0"];
   const key = lines.length > 1 && html("div", { class: "key" }, lines.toReversed().map(([name]) => span(name, name)));
-  return html("div", { class: "chart" }, labels("y", ticks), area, labels("x", [`−${minutes} min`, `−${minutes / 2} min`, "now"]), key);
+  return html("div", { class: "chart" }, labels("y", ticks), area, labels("x", times), key);
 }
 
-export function drawCharts({ now_ms: now, history }) {
+// The headlines are of the slices in `summed`, which `when` names.
+function draw({ slices, times, summed, when }) {
+  const whole = { buckets: summed.flatMap((slice) => slice.buckets), seconds: sum(summed, (slice) => slice.seconds) };
+  const card = (chart) => {
+    const value = Object.values(chart.lines).at(-1)(whole);
+    const headline = html("strong", {}, value == null ? "–" : (chart.headline?.(whole) ?? chart.format(value)));
+    return html("div", { class: "card" }, html("h2", {}, chart.title), headline, chart.note?.(whole), span("period muted", when), plot(chart, slices, times));
+  };
+  $("figures").replaceChildren(...CHARTS.map(card));
+}
+
+export function drawPeriodCharts({ since, until }, { history, bucket_ms: bucketMs, gaps }) {
+  const byTime = Map.groupBy(history, (bucket) => bucket.at_ms);
+  const first = since - (since % bucketMs);
+  const slices = Array.from({ length: Math.ceil((until - first) / bucketMs) }, (_, index) => {
+    const at_ms = first + index * bucketMs;
+    const seconds = (Math.min(until, at_ms + bucketMs) - Math.max(since, at_ms)) / 1000;
+    // An empty bucket in a gap of the history does not mean that there was no traffic.
+    const isLost = !byTime.has(at_ms) && gaps.some((gap) => gap.since_ms < at_ms + bucketMs && at_ms <= gap.until_ms);
+    return { at_ms, buckets: byTime.get(at_ms) ?? [], seconds, isDrawn: !isLost };
+  });
+
+  const isOneDay = new Date(since).toDateString() === new Date(until).toDateString();
+  const format = new Intl.DateTimeFormat("en-GB", { hour: "2-digit", minute: "2-digit", ...(!isOneDay && { day: "numeric", month: "short" }) });
+  draw({ slices, times: [since, (since + until) / 2, until].map(format.format), summed: slices, when: " in the period" });
+}
+
+export function drawLiveCharts({ now_ms: now, history }) {
   const byTime = Map.groupBy(history, (bucket) => bucket.at_ms);
   const newest = now - (now % BUCKET_MS);
   const first = Math.min(newest, ...byTime.keys());
@@ -95,14 +122,9 @@ export function drawCharts({ now_ms: now, history }) {
     const seconds = Math.max(BUCKET_MS / 2, Math.min(BUCKET_MS, now - at_ms)) / 1000;
     return { at_ms, buckets: byTime.get(at_ms) ?? [], seconds, isDrawn: at_ms >= first };
   });
-  const recent = slices.slice(-HEADLINE_BUCKETS);
-  const minute = { buckets: recent.flatMap((slice) => slice.buckets), seconds: sum(recent, (slice) => slice.seconds) };
-  const card = (chart) => {
-    const value = Object.values(chart.lines).at(-1)(minute);
-    const headline = html("strong", {}, value == null ? "–" : (chart.headline?.(minute) ?? chart.format(value)));
-    return html("div", { class: "card" }, html("h2", {}, chart.title), headline, chart.note?.(minute), span("period muted", " in the last minute"), plot(chart, slices));
-  };
-  $("figures").replaceChildren(...CHARTS.map(card));
+
+  const minutes = (length * BUCKET_MS) / 60_000;
+  draw({ slices, times: [`−${minutes} min`, `−${minutes / 2} min`, "now"], summed: slices.slice(-HEADLINE_BUCKETS), when: " in the last minute" });
 }
 
 // The requests that are open now.

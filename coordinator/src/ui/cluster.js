@@ -89,7 +89,8 @@ function drawPool(kind, nodes, severalModels) {
   const byName = (a, b) => a.name.localeCompare(b.name, "en", { numeric: true });
   const pool = nodes.filter((node) => roleOf(node) === kind).toSorted((a, b) => isDown(b) - isDown(a) || byName(a, b));
   const ready = pool.filter((node) => stateOf(node) === "up").length;
-  $(`${kind}-title`).textContent = `${kind}: ${ready} of ${pool.length} ready`;
+  const isUnknown = pool.some((node) => node.state === "unknown");
+  $(`${kind}-title`).textContent = isUnknown ? kind : `${kind}: ${ready} of ${pool.length} ready`;
   $(kind).replaceChildren(...pool.map((node) => nodeCard(node, severalModels)));
   return pool.length;
 }

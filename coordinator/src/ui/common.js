@@ -34,11 +34,14 @@ export async function call(path, key, options = {}) {
   const response = await fetch(path, { ...options, headers: { ...options.headers, ...(key && { authorization: `Bearer ${key}` }) } });
   if (response.ok) return response;
   const body = await response.json().catch(() => null);
-  throw Object.assign(new Error(body?.error?.message ?? `HTTP ${response.status}`), { status: response.status });
+  throw Object.assign(new Error(body?.error?.message ?? `HTTP ${response.status}`), { status: response.status, code: body?.error?.code });
 }
 
+// `kind` is "admin" or "api".
+export const keyOf = (kind) => sessionStorage.getItem(kind) ?? "";
+
 export async function get(path) {
-  const key = sessionStorage.getItem("admin") || sessionStorage.getItem("api");
+  const key = keyOf("admin") || keyOf("api");
   return (await call(path, key, { signal: AbortSignal.timeout(TIMEOUT_MS) })).json();
 }
 
@@ -55,3 +58,7 @@ export function learnNames(names) {
 }
 
 export const shortName = (name) => shortNames.get(name) ?? short(name);
+
+export const route = ({ prefill, decode }) => (prefill == null ? "–" : [...new Set([prefill, decode])].map(shortName).join(" → "));
+export const modelOf = ({ model, adapter }) => (adapter ? `${adapter} (adapter of ${model})` : (model ?? "–"));
+export const hasFailed = ({ outcome }) => !["ok", "running", "cancelled", "drained"].includes(outcome);

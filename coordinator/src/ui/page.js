@@ -1,13 +1,15 @@
 // The live page. It polls /ui/state and /ui/history, and draws them.
 
 import { drawCache } from "./cache.js";
-import { drawCharts, loadOf } from "./charts.js";
+import { drawLiveCharts, loadOf } from "./charts.js";
 import { showModels } from "./chat.js";
 import { drawCluster, isDown, stateOf } from "./cluster.js";
-import { $, duration, get, html, learnNames, shortName, span, sum } from "./common.js";
-import { drawLatest, drawRequests, drawSelected, hasFailed } from "./requests.js";
+import { $, duration, get, hasFailed, html, keyOf, learnNames, shortName, span, sum } from "./common.js";
+import { isLive } from "./period.js";
+import { drawRequests } from "./requests.js";
 import { drawSessions, sessionProblems } from "./sessions.js";
 import { drawUsage } from "./usage.js";
+import { drawLatest, drawSelected } from "./waterfall.js";
 
 const POLL_MS = 1000;
 const HISTORY_POLL_MS = 3000;
@@ -18,6 +20,8 @@ const NAMES_MAX = 4;
 const SLOW_US = 10e6;
 
 let slowRequests = 0;
+// The last answer of /ui/state.
+let known = null;
 
 const listed = (names) => names.slice(0, NAMES_MAX).join(", ") + (names.length > NAMES_MAX ? ` and ${names.length - NAMES_MAX} more` : "");
 const counted = (items, noun) => `${items.length} ${noun}${items.length > 1 ? "s" : ""}`;
@@ -29,9 +33,12 @@ function problemsOf(state) {
   const stores = state.nodes.filter((node) => stateOf(node) === "up").flatMap(storesOf);
   const serves = (model) => (node) => node.kind === "decode" && node.serves === model && stateOf(node) === "up";
   const models = state.models.map((model) => model.name).filter((model) => !state.nodes.some(serves(model)));
-  const failed = state.requests.filter((request) => hasFailed(request) && request.at_ms + request.total_us / 1e3 > state.now_ms - ERRORS_MS);
+  const justEnded = state.requests.filter((request) => request.at_ms + request.total_us / 1e3 > state.now_ms - ERRORS_MS);
+  const failed = justEnded.filter(hasFailed);
+  const late = justEnded.filter((request) => request.outcome === "ok" && request.met_slo === false);
   const causes = [...Map.groupBy(failed, (request) => request.outcome)].map(([cause, requests]) => `${cause} (${requests.length})`);
   return [
+    keyOf("admin") && state.tenant && `The key given as admin key is none, so only the requests of ${state.tenant} are shown.`,
     !state.quorum && "The coordinators have no quorum.",
     models.length && `No decode node is ready for ${listed(models)}.`,
     members.length && `${counted(members, "coordinator")} unreachable: ${listed(members)}.`,
@@ -40,6 +47,7 @@ function problemsOf(state) {
     ...sessionProblems(state),
     slowRequests && `${slowRequests} ${slowRequests > 1 ? "requests have" : "request has"} waited over ${SLOW_US / 1e6} s for a first token.`,
     failed.length && `${counted(failed, "request")} failed in the last minute: ${listed(causes)}.`,
+    late.length && `${counted(late, "request")} missed the SLO in the last minute.`,
   ].filter(Boolean);
 }
 
@@ -48,21 +56,43 @@ function showProblems(problems) {
   if ($("notice").textContent !== problems.join("")) $("notice").replaceChildren(...problems.map((problem) => html("p", {}, problem)));
 }
 
+function keyProblem({ code, message }) {
+  if (keyOf("admin")) return "The admin key was refused: it is not in the coordinators' --admin-key-file.";
+  if (!keyOf("api")) return code === "admin_key_required" ? `No key was given. ${message}.` : "No key was given. This page needs an API key or an admin key.";
+  return code === "admin_key_required" ? "An API key opens this page only on loopback. Give an admin key." : "The API key was refused.";
+}
+
+function showFailure(error) {
+  const isRefused = error.status === 401;
+  const cause = isRefused ? keyProblem(error) : `The cluster does not answer: ${error.message}.`;
+  const age = known && `The data below is from ${new Date(known.now_ms).toLocaleString("en-GB")}.`;
+  showProblems([cause, age].filter(Boolean));
+  if (isRefused) $("keys").hidden = false;
+  if (!known) return;
+
+  document.body.classList.add("stale");
+  const members = known.members.map((member) => ({ ...member, role: "unknown", reachable: true }));
+  const nodes = known.nodes.filter((node) => node.state !== "left").map((node) => ({ ...node, state: "unknown" }));
+  drawCluster({ ...known, members, nodes, requests: [] });
+}
+
 async function poll() {
   try {
     const state = await get("/ui/state");
+    known = state;
+    document.body.classList.remove("stale");
+
     const models = state.models.map((model) => model.name);
     learnNames(state.nodes.map((node) => node.name));
     $("cluster").textContent = [state.cluster, models.join(", "), state.tenant && `requests of ${state.tenant} only`].filter(Boolean).join(" · ");
     showProblems(problemsOf(state));
-    showModels(state.models, state.adapters ?? []);
+    showModels(state.models.filter((model) => !model.is_pooling), state.adapters ?? []);
     drawSessions(state);
     drawCluster(state);
-    drawRequests(state);
+    if (isLive()) drawRequests(state.requests);
     await Promise.all([drawSelected(), drawLatest(state)]);
   } catch (error) {
-    showProblems([error.status ? error.message : `The cluster does not answer: ${error.message}`]);
-    if (error.status === 401) $("keys").hidden = false;
+    showFailure(error);
   }
   setTimeout(poll, POLL_MS);
 }
@@ -78,7 +108,7 @@ async function pollHistory() {
   const history = await get("/ui/history").catch(() => null);
   setTimeout(pollHistory, HISTORY_POLL_MS);
   if (!history) return $("load").replaceChildren();
-  drawCharts(history);
+  if (isLive()) drawLiveCharts(history);
   drawLoad(loadOf(history));
   await pollCache();
 }
@@ -100,7 +130,7 @@ $("keys").addEventListener("submit", (event) => {
   for (const name of ["admin", "api"]) sessionStorage.setItem(name, event.target.elements[name].value.trim());
   location.reload();
 });
-for (const name of ["admin", "api"]) $("keys").elements[name].value = sessionStorage.getItem(name) ?? "";
+for (const name of ["admin", "api"]) $("keys").elements[name].value = keyOf(name);
 
 poll();
 pollHistory();

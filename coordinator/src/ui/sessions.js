@@ -9,8 +9,11 @@ const tokens = new Intl.NumberFormat("en", { notation: "compact", maximumSignifi
 const counted = (count, noun) => `${count} ${noun}${count === 1 ? "" : "s"}`;
 const used = (model) => `${Math.floor((100 * model.working_set_tokens) / model.limit_tokens)} % of the limit`;
 
-// A tenant gets no sessions, and a model has no limit until its nodes have reported.
-const modelsOf = (state) => (state.sessions ?? []).filter((model) => model.limit_tokens);
+// A tenant gets no sessions, a model has no limit until its nodes have reported, and a pooling model serves no agents.
+function modelsOf(state) {
+  const isPooling = (name) => state.models.some((model) => model.name === name && model.is_pooling);
+  return (state.sessions ?? []).filter((model) => model.limit_tokens && !isPooling(model.model));
+}
 
 function ofModel(model) {
   const { working_set_tokens: workingSet, limit_tokens: limit, capacity_tokens: capacity } = model;

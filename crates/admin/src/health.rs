@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::models::{Model, ModelId};
+use crate::requests::Gap;
 use crate::sessions::Sessions;
 use crate::tenants::TenantShare;
 
@@ -39,6 +40,9 @@ pub struct Health {
     pub sessions: Vec<Sessions>,
     pub tenants: Vec<TenantShare>,
     pub waits: Vec<Wait>,
+    pub slo_misses: Vec<SloMisses>,
+    /// The last gap in its request history, if that is recent.
+    pub history_gap: Option<Gap>,
     pub traffic: Figures,
     pub http_requests: RequestTotals,
     pub kv_transfers: TransferTotals,
@@ -88,6 +92,37 @@ pub struct Wait {
     pub reason: String,
     pub requests: u64,
     pub oldest_us: u64,
+}
+
+/// How one tenant's requests for one model have ended in the last [`SloMisses::WINDOW_MINUTES`]. The flex tier is left out.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SloMisses {
+    pub model: String,
+    pub tenant: String,
+    pub requests: u64,
+    /// Those that the cluster had no capacity for, and those that were served too late for their SLO.
+    pub refused: u64,
+    pub late: u64,
+    /// Both of them, by [`RequestRecord::bottleneck`](crate::requests::RequestRecord::bottleneck).
+    pub bottlenecks: BTreeMap<String, u64>,
+}
+
+impl SloMisses {
+    pub const WINDOW_MINUTES: u64 = 5;
+
+    pub const fn missed(&self) -> u64 {
+        self.refused + self.late
+    }
+
+    pub fn add(&mut self, other: &Self) {
+        self.requests += other.requests;
+        self.refused += other.refused;
+        self.late += other.late;
+        for (bottleneck, count) in &other.bottlenecks {
+            *self.bottlenecks.entry(bottleneck.clone()).or_default() += count;
+        }
+    }
 }
 
 /// A peer that a replica has refused.

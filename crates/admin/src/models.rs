@@ -29,6 +29,8 @@ pub struct Model {
     pub route_fallbacks: u64,
     pub last_route_fallback: Option<LastFallback>,
     pub takes_images: bool,
+    /// Whether it was trained to embed or to rerank.
+    pub is_pooling: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -101,4 +103,63 @@ pub enum Weights {
     Local,
     /// From the nodes that serve the model's name.
     Nodes,
+}
+
+/// Changes of the served models.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "op", rename_all = "snake_case")]
+pub enum ModelsRequest {
+    /// [`ModelChanges`].
+    List,
+    /// A piece of a model's packed files, in Base64. The response is null.
+    Upload { files: String, offset: u64, bytes: String },
+    /// Serves a model whose files are uploaded. The response is the model with all its options.
+    Add(AddedModel),
+    /// [`ModelRemoved`].
+    Remove { name: String, dry_run: bool },
+    /// Serves the removed models of the coordinators' command lines again. The response has their names.
+    Restore,
+}
+
+/// A model that is added at run time. An option that is left out takes the coordinator's flag.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AddedModel {
+    pub name: String,
+    /// The digest of its packed files.
+    pub files: String,
+    /// Where a node finds the weights: a Hugging Face id, or a path on the machine that added it.
+    pub source: String,
+    pub dtype: Option<String>,
+    pub kv_dtype: Option<String>,
+    pub block_tokens: Option<u16>,
+    pub max_model_len: Option<u32>,
+    pub chat_template: Option<String>,
+    /// In a response, the context length that the gateway serves.
+    pub context_tokens: Option<usize>,
+    /// `millctl serve` runs a node for it.
+    pub has_local_node: bool,
+}
+
+/// How the served models differ from those on the coordinators' command lines.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ModelChanges {
+    /// Without their chat templates.
+    pub added: Vec<AddedModel>,
+    pub removed: Vec<String>,
+}
+
+/// What the removal of a model deletes, and the nodes that it leaves without work.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ModelRemoved {
+    pub model: String,
+    pub dry_run: bool,
+    /// The bytes of its config and tokenizer in the Raft log.
+    pub files_bytes: u64,
+    pub adapters: Vec<String>,
+    pub nodes: Vec<String>,
+    /// The coordinators' command lines still name it.
+    pub on_command_line: bool,
 }

@@ -6,6 +6,7 @@ use crate::adapters::AdapterRequest;
 use crate::cache::CacheRequest;
 use crate::config::ConfigRequest;
 use crate::members::MembersOp;
+use crate::models::ModelsRequest;
 use crate::nodes::NodeState;
 use crate::probes::{PassedPaths, ProbeQuery};
 use crate::prompt::{HttpBody, Prompt};
@@ -63,6 +64,7 @@ pub enum Request {
         model: Option<String>,
         to: String,
     },
+    Models(ModelsRequest),
     Lora(AdapterRequest),
     Tenants(TenantRequest),
     /// [`Usage`](crate::usage::Usage).

@@ -22,6 +22,9 @@ pub struct TraceRows {
     pub rows: Vec<TraceRow>,
     /// The requests for which a gateway had no space.
     pub dropped: u64,
+    /// The model of the rows, and the requests that were left out for being another model's.
+    pub model: String,
+    pub of_other_models: u64,
     /// The gateways that did not answer.
     pub missing: Vec<String>,
 }
@@ -33,7 +36,12 @@ pub struct TraceRow {
     pub timestamp: u64,
     pub duration_ms: u64,
     pub input_length: u32,
-    pub output_length: u32,
+    /// `None` if it was refused, has failed, or has not ended.
+    pub output_length: Option<u32>,
+    pub max_tokens: u32,
+    pub tenant: String,
+    /// Its client says that it has sent this request before.
+    pub is_retry: bool,
     pub hash_ids: Vec<u64>,
     pub fine_blocks: Vec<BlockRun>,
     pub cached_tokens: u32,

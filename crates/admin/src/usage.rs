@@ -50,6 +50,8 @@ pub struct UsageRow {
     pub engine_us: u64,
     pub disk_kv_gib_hours: f64,
     pub shared_kv_gib_hours: f64,
+    pub refused: u64,
+    pub late: u64,
 }
 
 impl UsageRow {

@@ -22,6 +22,7 @@ pub mod pause;
 pub mod probes;
 mod reload;
 pub mod request;
+pub mod request_history;
 pub mod request_id;
 pub mod resources;
 pub mod response_store;

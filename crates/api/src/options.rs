@@ -56,6 +56,9 @@ pub struct ApiArgs {
     /// Stored responses.
     #[command(flatten)]
     pub responses: crate::response_store::ResponseStoreArgs,
+    /// The records of requests.
+    #[command(flatten)]
+    pub request_history: crate::request_history::RequestHistoryArgs,
     /// What a request leaves out.
     #[command(flatten)]
     pub defaults: crate::defaults::DefaultArgs,

@@ -25,6 +25,7 @@ use std::str::FromStr;
 pub(crate) use self::cache::snapshot_of;
 pub use self::cached::{CachedModel, Removal};
 pub use self::commit::Commit;
+pub(crate) use self::commit::small_files;
 use self::gguf::GgufModels;
 pub use self::requirements::Requirements;
 

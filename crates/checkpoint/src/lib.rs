@@ -44,6 +44,7 @@ mod misplaced;
 mod names;
 mod ngrams;
 mod overrides;
+pub mod packed;
 mod parts;
 mod python_json;
 mod quantized;

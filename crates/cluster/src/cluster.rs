@@ -13,6 +13,7 @@ mod command;
 mod entry;
 mod legacy;
 mod members;
+pub mod models;
 mod policy;
 mod refound;
 mod settings;
@@ -93,6 +94,7 @@ pub struct Cluster {
     adapters_changed: u64,
     choices: Vec<weights::Choice>,
     usage: usage::Ledger,
+    models: models::Models,
     replicas: BTreeMap<ReplicaId, ReplicaInfo>,
     members: BTreeMap<ReplicaId, Member>,
     removed: BTreeSet<ReplicaId>,
@@ -261,6 +263,7 @@ impl Cluster {
         self.validate_settings()?;
         self.validate_choices()?;
         self.validate_adapters()?;
+        self.models.validate()?;
         self.policy.validate()
     }
 

@@ -121,7 +121,7 @@ impl Gateway {
                 tokens: spec.tokens.len() + 1, // the least that an answer has
                 max: largest_blocks as usize * self.block_tokens(),
             },
-            NoPlace::Overloaded { ttft_us, tpot_us, retry_after_us } => too_late(ttft_us, tpot_us, retry_after_us),
+            NoPlace::Overloaded { ttft_us, retry_after_us, .. } => too_late(ttft_us, retry_after_us),
         }
     }
 
@@ -133,10 +133,10 @@ impl Gateway {
     }
 }
 
-/// The refusal for an SLO.
-pub(crate) fn too_late(ttft_us: u64, tpot_us: u64, retry_after_us: u64) -> SubmitError {
-    let seconds = u32::try_from(retry_after_us.div_ceil(1_000_000)).unwrap_or(u32::MAX);
-    SubmitError::TooLate { ttft_us, tpot_us, retry_after_s: seconds.max(RETRY_AFTER_S) }
+/// The refusal of a request whose first token would come `late_us` after its SLO.
+pub(crate) fn too_late(ttft_us: u64, late_us: u64) -> SubmitError {
+    let seconds = u32::try_from(late_us.div_ceil(1_000_000)).unwrap_or(u32::MAX);
+    SubmitError::TooLate { ttft_us, slo_us: ttft_us.saturating_sub(late_us), retry_after_s: seconds.max(RETRY_AFTER_S) }
 }
 
 fn check(spec: &RequestSpec, tokens_max: usize) -> Result<(), SubmitError> {

@@ -36,6 +36,7 @@ use crate::place::{Applicant, Chosen, Deferral, granted_priority, objective};
 use crate::route::NoPlace;
 pub use crate::sessions::SessionStats;
 use crate::sessions::{Sessions, Turn};
+use crate::wait_log::WaitLog;
 use accounts::{AccountId, Accounts};
 pub(crate) use capacity::Capacity;
 pub(crate) use exchange::News;
@@ -109,6 +110,7 @@ struct Request {
     bill: Bill,
     /// The absent node that has its history, while it waits for that.
     holder: Option<NodeId>,
+    wait_log: Option<WaitLog>,
 }
 
 /// An attempt that waits.
@@ -194,7 +196,8 @@ impl Dispatcher {
 
         let turn = self.recognise(cx, applicant, cached_blocks);
         let bill = Bill::new(applicant);
-        self.requests.insert(applicant.attempt.request, Request { account, arrived: applicant.started, turn, bill, holder: None });
+        let request = Request { account, arrived: applicant.started, turn, bill, holder: None, wait_log: spec.wait_log.clone() };
+        self.requests.insert(applicant.attempt.request, request);
     }
 
     fn waiter(&mut self, cx: Context, applicant: Applicant, cached_blocks: u32) -> Waiter {

@@ -38,6 +38,7 @@ use self::losses::{Losses, Operations};
 pub use self::summary::{Holding, Summary, Survey, TRACE_BLOCK_TOKENS};
 pub use self::tally::{ChangeCount, Tally};
 pub use self::timeline::Timeline;
+pub use self::trace::TraceBlocks;
 
 const MARKS_BYTES_MAX: usize = 64 << 20;
 const SUMMARIES_BYTES_MAX: usize = 48 << 20;

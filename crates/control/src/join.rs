@@ -61,7 +61,7 @@ fn model_refusal(gateway: &Gateway, join: &Join) -> Option<Frame> {
 fn offer_of(gateway: &Gateway, join: &Join) -> Offer {
     let offer = Offer::new(&join.model, gateway.nodes.config(&join.name, join.instance));
     let nodes = &gateway.nodes;
-    offer.with_tokenizer(nodes.tokenizer_content(&join.name, join.instance), nodes.template_digest(&join.name, join.instance))
+    offer.with_tokenizer(nodes.tokenizer_content(&join.name, join.instance), nodes.tokenizer_parts(&join.name, join.instance))
 }
 
 /// The model of a join, if this replica does not serve it. Ask the others about it, and pass their answers to [`defer`].

@@ -49,6 +49,7 @@ pub mod stall;
 pub mod standby;
 pub mod types;
 pub mod usage;
+pub mod wait_log;
 pub mod weights;
 pub mod zones;
 

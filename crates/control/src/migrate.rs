@@ -34,8 +34,8 @@ pub fn retried(now: Instant, request: &mut RequestState, placed: Result<(), NotP
         Err(NotPlaced::OverLimit(reason)) => request.refuse(FailureReason::OverLimit, &reason),
         Err(_) if request.is_queued() || request.awaits_holder() || request.ended() => {}
         Err(NotPlaced::NoTenant(name)) => request.cancel(FailureKind::TenantGone, &tenant_gone(&name)),
-        Err(NotPlaced::NoPlace(NoPlace::Overloaded { ttft_us, tpot_us, retry_after_us })) => {
-            request.refuse(FailureReason::SloMissed, &too_late(ttft_us, tpot_us, retry_after_us).to_string());
+        Err(NotPlaced::NoPlace(NoPlace::Overloaded { ttft_us, retry_after_us, .. })) => {
+            request.refuse(FailureReason::SloMissed, &too_late(ttft_us, retry_after_us).to_string());
         }
         Err(NotPlaced::NoPlace(error @ NoPlace::TooBig { .. })) if request.is_new() => {
             request.cancel(FailureKind::TooLarge, &error.to_string());

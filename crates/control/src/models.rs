@@ -5,21 +5,24 @@
 
 pub(crate) mod answers;
 pub mod choice;
+mod list;
 mod rollout;
 mod watch;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Instant;
 
 use millrace_cluster::cluster::weights::ModelKey;
 use millrace_cluster::cluster::{Cluster, Node};
+use millrace_types::engine::TOKENIZER_PARTS;
 use millrace_types::identity::Fingerprint;
 use millrace_types::layout::{KvLayout, Windows};
 use millrace_types::message::ModelIdentity;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+pub use self::list::Models;
 use crate::asked::AskedPrefixes;
 use crate::fallback::Fallbacks;
 use crate::gateway::Gateway;
@@ -35,7 +38,7 @@ pub enum Weights {
     Nodes,
 }
 
-/// A model on this coordinator's command line.
+/// A model that this coordinator serves, or has served.
 pub struct Served {
     /// With [`Weights::Nodes`], `weights` holds the digest of the config alone.
     pub declared: ModelIdentity,
@@ -55,11 +58,12 @@ pub struct Served {
     /// The digest of the config alone. Without it, only nodes with the declared weights are accepted.
     config: Option<[u8; 32]>,
     tokenizer_content: Option<[u8; 32]>,
-    template_digest: Option<[u8; 32]>,
+    tokenizer_parts: Option<[u8; 32]>,
     key: ModelKey,
     alias: Option<String>,
     other_names: Vec<String>,
     windows: Option<Windows>,
+    is_removed: AtomicBool,
 }
 
 impl Served {
@@ -68,7 +72,7 @@ impl Served {
         Self {
             config: (weights == Weights::Nodes).then_some(declared.weights),
             tokenizer_content: None,
-            template_digest: None,
+            tokenizer_parts: None,
             key: ModelKey { name: declared.name.clone(), shape: shape(&declared, declared.weights) },
             declared,
             weights,
@@ -84,6 +88,7 @@ impl Served {
             alias: None,
             other_names: Vec::new(),
             windows: None,
+            is_removed: AtomicBool::new(false),
         }
     }
 
@@ -94,10 +99,10 @@ impl Served {
         Self { config: Some(config), tokenizer_content, ..self }
     }
 
-    /// The same model, whose refusals tell another chat template from another tokenizer.
+    /// The same model, whose refusals name the part of a tokenizer that differs.
     #[must_use]
-    pub fn with_template_digest(self, template_digest: Option<[u8; 32]>) -> Self {
-        Self { template_digest, ..self }
+    pub fn with_tokenizer_parts(self, tokenizer_parts: Option<[u8; 32]>) -> Self {
+        Self { tokenizer_parts, ..self }
     }
 
     /// The same model with a second name, which requests and nodes may use but which is not listed.
@@ -181,7 +186,7 @@ pub struct Offer {
     shape: Option<[u8; 32]>,
     tokenizer_content: Option<[u8; 32]>,
     #[serde(skip)]
-    template_digest: Option<[u8; 32]>,
+    tokenizer_parts: Option<[u8; 32]>,
 }
 
 impl Offer {
@@ -190,59 +195,15 @@ impl Offer {
         let weightless = config.map(|weights| ModelIdentity { weights, ..model.clone() }.fingerprint().0);
         let shape = config.map(|config| shape(model, config));
         let fingerprint = model.fingerprint().0;
-        Self { name: model.name.clone(), fingerprint, weightless, shape, tokenizer_content: None, template_digest: None }
+        Self { name: model.name.clone(), fingerprint, weightless, shape, tokenizer_content: None, tokenizer_parts: None }
     }
 
-    pub(crate) fn with_tokenizer(self, tokenizer_content: Option<[u8; 32]>, template_digest: Option<[u8; 32]>) -> Self {
-        Self { tokenizer_content, template_digest, ..self }
+    pub(crate) fn with_tokenizer(self, tokenizer_content: Option<[u8; 32]>, tokenizer_parts: Option<[u8; 32]>) -> Self {
+        Self { tokenizer_content, tokenizer_parts, ..self }
     }
 }
 
-/// All models of a coordinator, in command-line order. Never empty.
-#[derive(Clone)]
-pub struct Models(Arc<[Arc<Served>]>);
-
 impl Models {
-    /// The names must be distinct.
-    ///
-    /// # Panics
-    /// Without a model.
-    pub fn new(models: Vec<Served>) -> Self {
-        assert!(!models.is_empty(), "a coordinator serves a model");
-        Self(models.into_iter().map(Arc::new).collect())
-    }
-
-    /// One model whose weights the coordinator has.
-    pub fn single(model: ModelIdentity) -> Self {
-        Self::new(vec![Served::new(model, Weights::Local)])
-    }
-
-    /// The model that single-model outputs report, and the only one at cluster version 2.
-    pub fn first(&self) -> &Arc<Served> {
-        &self.0[0]
-    }
-
-    /// All of them.
-    pub fn iter(&self) -> impl ExactSizeIterator<Item = &Arc<Served>> {
-        self.0.iter()
-    }
-
-    /// Their names.
-    pub fn names(&self) -> Vec<&str> {
-        self.iter().map(|served| served.name()).collect()
-    }
-
-    /// The model of this name, else that of this alias.
-    pub fn named(&self, name: &str) -> Option<&Arc<Served>> {
-        self.iter().find(|served| served.name() == name).or_else(|| self.iter().find(|served| served.is_called(name)))
-    }
-
-    /// The model that a node is meant for: that of its name, else the first with its fingerprint, since a node's default name
-    /// depends on its path.
-    pub fn of_node(&self, model: &ModelIdentity) -> Option<&Arc<Served>> {
-        self.named(&model.name).or_else(|| self.iter().find(|served| served.declared.differs(model).is_none()))
-    }
-
     /// The model under which a node may join here.
     pub fn accepting(&self, offer: &Offer) -> Option<&Arc<Served>> {
         match self.named(&offer.name) {
@@ -254,9 +215,12 @@ impl Models {
     /// Why [`Self::accepting`] found no model for a node.
     pub(crate) fn mismatch(&self, model: &ModelIdentity, offer: &Offer, config: Option<[u8; 32]>) -> String {
         let name = &model.name;
-        let only = Some(self.first()).filter(|first| self.0.len() == 1 && first.weights == Weights::Local);
+        let only = Some(self.first()).filter(|first| self.iter().count() == 1 && first.weights == Weights::Local);
         let Some(served) = self.named(name).or(only) else {
-            return format!("the cluster serves {:?}, not this node's {name:?}; check --model-name and --serve", self.names());
+            return format!(
+                "the cluster serves {:?}, not this node's {name:?}; check --model-name and --serve, or add it with `millctl model add`",
+                self.names()
+            );
         };
         let is_same_tokenizer = served.has_tokenizer_content(offer.tokenizer_content);
         let model = &ModelIdentity {
@@ -279,15 +243,20 @@ impl Models {
             }
             Weights::Nodes => differs_beside_weights(&served.declared, model),
         };
-        let is_same_template = offer.template_digest.zip(served.template_digest).map(|(theirs, ours)| theirs == ours);
-        let field = match field.unwrap_or("config") {
-            "tokenizer" if is_same_template == Some(false) => "chat template",
-            field => field,
-        };
+        let parts = offer.tokenizer_parts.zip(served.tokenizer_parts).map(|(theirs, ours)| differing_parts(&theirs, &ours));
+        let field = field.unwrap_or("config");
+        if let Some(parts) = parts.filter(|parts| field == "tokenizer" && !parts.is_empty()) {
+            let remedy = if parts == ["chat template"] { "template" } else { "tokenizer files" };
+            // A tokenizer that names no end token takes the config's.
+            let more = if parts.last() == TOKENIZER_PARTS.last() { ", and its bos_token_id and eos_token_id" } else { "" };
+            let (served, parts) = (served.name(), parts.join(" and "));
+            return format!(
+                "the cluster serves {served:?}, and {parts} of this node's {name:?} differs; give it the {remedy} of the served model{more}"
+            );
+        }
         let remedy = match field {
-            "chat template" => "; give it the template of the served model",
-            "tokenizer" if is_same_template.is_some() => {
-                "; that includes the end tokens, so compare tokenizer.json and eos_token_id"
+            "tokenizer" if offer.tokenizer_parts.is_some() && served.tokenizer_parts.is_some() => {
+                " in its vocabulary, merges or end tokens, so compare tokenizer.json and eos_token_id"
             }
             "tokenizer" => "; that includes the chat template, so give it the tokenizer files and the template of the served model",
             "config" => "; that includes the end tokens, so compare config.json and eos_token_id in generation_config.json",
@@ -395,6 +364,12 @@ impl Gateway {
 /// See [`ModelKey::shape`].
 fn shape(model: &ModelIdentity, config: [u8; 32]) -> [u8; 32] {
     ModelIdentity { weights: config, tokenizer: [0; 32], ..model.clone() }.fingerprint().0
+}
+
+/// The names of the parts in which two tokenizers differ.
+fn differing_parts(theirs: &[u8; 32], ours: &[u8; 32]) -> Vec<&'static str> {
+    let pairs = theirs.chunks(4).zip(ours.chunks(4));
+    TOKENIZER_PARTS.into_iter().zip(pairs).filter(|(_, (theirs, ours))| theirs != ours).map(|(part, _)| part).collect()
 }
 
 fn differs_beside_weights(ours: &ModelIdentity, theirs: &ModelIdentity) -> Option<&'static str> {

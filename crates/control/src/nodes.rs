@@ -393,8 +393,8 @@ impl Nodes {
         self.table.read().by_name.get(name)?.iter().find(|process| process.instance == instance)?.details.tokenizer_content
     }
 
-    pub(crate) fn template_digest(&self, name: &str, instance: u128) -> Option<[u8; 32]> {
-        self.table.read().by_name.get(name)?.iter().find(|process| process.instance == instance)?.details.template_digest
+    pub(crate) fn tokenizer_parts(&self, name: &str, instance: u128) -> Option<[u8; 32]> {
+        self.table.read().by_name.get(name)?.iter().find(|process| process.instance == instance)?.details.tokenizer_parts
     }
 
     fn with_link(&self, name: &str, link: LinkId, change: impl FnOnce(&mut Process)) {

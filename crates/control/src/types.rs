@@ -81,6 +81,8 @@ pub struct RequestSpec {
     pub hash_cache: Option<HashCache>,
     /// Shared with the caller, for a request that may wait for session admission.
     pub session_hold: Option<SessionHold>,
+    /// Shared with the caller's record of the request.
+    pub wait_log: Option<crate::wait_log::WaitLog>,
     /// Tells the caller how much of what `options.retain` asks is kept.
     pub retained: Option<Retained>,
 }
@@ -227,6 +229,7 @@ impl RequestSpec {
             hash_cache: None,
             parent_session: 0,
             session_hold: None,
+            wait_log: None,
             retained: None,
         }
     }
@@ -426,14 +429,14 @@ pub enum SubmitError {
     NoCapacity,
     /// The objective would be missed, by what is predicted (429).
     #[error(
-        "the first token would take {} ms and each further one {} ms, over the SLO; try again in {retry_after_s} s",
-        ttft_us.div_ceil(1000), tpot_us.div_ceil(1000)
+        "the first token would take {:.2} s, and the TTFT SLO is {:.2} s; try again in {retry_after_s} s",
+        *ttft_us as f64 / 1e6, *slo_us as f64 / 1e6
     )]
     TooLate {
         /// Predicted time to the first token, microseconds.
         ttft_us: u64,
-        /// Predicted time between tokens, microseconds.
-        tpot_us: u64,
+        /// The time that its SLO allows.
+        slo_us: u64,
         /// For `Retry-After`, seconds.
         retry_after_s: u32,
     },

@@ -32,7 +32,7 @@ impl Downloads {
     /// `None` if the model is not served here. Takes the state's lock. O(nodes).
     pub fn answer(&mut self, gateway: &Gateway, now: Instant, asker: &Hello, query: &WeightsQuery) -> Option<WeightsAnswer> {
         let models = &gateway.models;
-        let served = models.named(&query.model).or_else(|| (models.iter().len() == 1).then_some(models.first()))?;
+        let served = models.named(&query.model).or_else(|| models.default_model())?;
         let mut answer = WeightsAnswer {
             model: served.name().into(),
             downloader: self.downloader(now, served.name(), asker, query.claims),

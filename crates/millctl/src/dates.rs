@@ -1,7 +1,8 @@
 //! Moments as people and programs read them: UTC, to the second.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use millrace_files::{timestamp, units};
 use time::UtcDateTime;
 
 const DAY_S: i64 = 86_400;
@@ -10,6 +11,30 @@ const DAY_S: i64 = 86_400;
 pub(crate) fn rfc3339(at: SystemTime) -> String {
     let at = UtcDateTime::from_unix_timestamp(seconds(at)).unwrap_or(UtcDateTime::MAX);
     format!("{}T{:02}:{:02}:{:02}Z", at.date(), at.hour(), at.minute(), at.second())
+}
+
+/// [`rfc3339`] of milliseconds since 1970.
+pub(crate) fn rfc3339_ms(at_ms: u64) -> String {
+    rfc3339(UNIX_EPOCH + Duration::from_millis(at_ms))
+}
+
+pub(crate) fn now_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
+}
+
+/// Milliseconds since 1970 of a date, a date with a time, or a time ago.
+pub(crate) fn parse_moment(text: &str) -> Result<u64, String> {
+    if let Some(ago) = units::parse_duration(text) {
+        return Ok(now_ms().saturating_sub(ago.as_millis() as u64));
+    }
+    let readings = [text.to_owned(), format!("{text} 00:00")].map(|text| timestamp::readings(&text));
+    match readings.into_iter().find(|readings| *readings != [None; 2]) {
+        Some([Some(first), Some(second)]) if first != second => Err("the day and the month are ambiguous; write 2027-01-31".into()),
+        Some([Some(time), _] | [_, Some(time)]) => Ok(time.as_millis() as u64),
+        _ => {
+            Err("expected a time such as 2027-01-31T10:15:00Z or 2027-01-31T11:15+01:00, a date, or a time ago such as 90m".into())
+        }
+    }
 }
 
 /// Whole days from `now` to `at`; negative when it is over.
@@ -23,9 +48,19 @@ fn seconds(at: SystemTime) -> i64 {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
+
+    #[test]
+    fn a_moment_is_a_time_in_any_zone_a_date_or_a_time_ago() {
+        for text in ["2027-01-31T10:15:00Z", "2027-01-31 10:15", "2027-01-31T11:15:00+01:00", "31/01/2027 10:15"] {
+            assert_eq!(parse_moment(text).map(rfc3339_ms).as_deref(), Ok("2027-01-31T10:15:00Z"), "{text}");
+        }
+        assert_eq!(parse_moment("2027-01-31").map(rfc3339_ms).as_deref(), Ok("2027-01-31T00:00:00Z"));
+        let (before_ms, hour_ago_ms) = (now_ms(), parse_moment("1h").unwrap());
+        assert!((before_ms..=now_ms()).contains(&(hour_ago_ms + 3_600_000)));
+        assert!(parse_moment("01/02/2027").unwrap_err().contains("ambiguous"));
+        assert!(parse_moment("10:15").unwrap_err().starts_with("expected"));
+    }
 
     #[test]
     fn moments_read_as_dates() {

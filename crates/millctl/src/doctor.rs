@@ -10,6 +10,7 @@ mod gpus;
 mod large_request;
 mod probes;
 mod quarantine;
+mod requests;
 mod resources;
 mod sessions;
 mod troubles;
@@ -200,6 +201,7 @@ fn engines(Findings { replicas, probes, .. }: &Findings) -> Vec<Check> {
         troubles::checks(members, probes),
         sessions::checks(&status.sessions),
         waits::checks(members),
+        requests::checks(members),
         resources::checks(members, &living),
         delays::checks(members),
     ];

@@ -15,6 +15,7 @@ mod agent_config;
 mod api_address;
 mod api_client;
 pub mod ask;
+mod bottlenecks;
 mod cache;
 mod certs;
 mod chat;

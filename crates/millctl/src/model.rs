@@ -1,10 +1,11 @@
 //! `millctl model`: what a model on this machine is made of, and what its KV takes. Asks no cluster; reads headers only.
-//! The other subcommands are in `cached`, `pull`, `smoke` and `switch`.
+//! The other subcommands are in `cached`, `pull`, `served`, `smoke` and `switch`.
 
 mod cached;
 mod kv_bytes;
 mod layouts;
 mod pull;
+pub(crate) mod served;
 mod smoke;
 mod sparse;
 mod switch;
@@ -20,7 +21,7 @@ use millrace_types::layout::KvDtype;
 use serde_json::{Value, json};
 
 use super::download;
-use super::output::Shape;
+use super::output::{Change, Shape};
 use super::table::{Column, Page, cell, column, list, text, wide};
 
 #[derive(Subcommand, Debug)]
@@ -44,11 +45,19 @@ pub enum Model {
     /// The Hugging Face cache also holds what transformers and vLLM have downloaded.
     #[command(after_help = "Example:\n  millctl model list -o wide")]
     List(cached::CacheArgs),
-    /// Delete a downloaded model from this machine
+    /// Serve one more model, without a restart
     ///
-    /// A running node keeps serving it, and the disk space is free when that node has stopped.
-    #[command(after_help = "Examples:\n  millctl model remove Qwen/Qwen3-8B\n  millctl model remove Qwen/Qwen3-8B-GGUF:Q4_K_M")]
-    Remove(cached::RemoveArgs),
+    /// The coordinators get its config and tokenizer through the Raft log. `millctl serve` starts a node for it; elsewhere, start nodes
+    /// with its name and options.
+    #[command(after_help = "Example:\n  millctl model add embed=Qwen/Qwen3-Embedding-0.6B,max-model-len=8K")]
+    Add(served::AddArgs),
+    /// Stop serving a model, or delete a downloaded one from this machine
+    ///
+    /// A name that the cluster serves is removed from the cluster, and its requests finish. A Hugging Face id is deleted from the cache,
+    /// unless --served is given. A running node keeps serving it, and the disk space is free when that node has stopped.
+    #[command(after_help = "Examples:\n  millctl model remove embed --dry-run\n  millctl model remove Qwen/Qwen3-8B\n  \
+                            millctl model remove Qwen/Qwen3-8B-GGUF:Q4_K_M")]
+    Remove(RemoveArgs),
     /// Check that models serve a short completion through the API
     #[command(after_help = "Example:\n  millctl model test smollm2 --url http://127.0.0.1:8080")]
     Test(smoke::TestArgs),
@@ -57,6 +66,21 @@ pub enum Model {
     /// Running requests finish on their weights. `millctl cluster status` shows which serve and which stand by.
     #[command(after_help = "Example:\n  millctl model switch decode-tuned")]
     Switch(switch::SwitchArgs),
+}
+
+#[derive(Args, Debug)]
+pub struct RemoveArgs {
+    /// A served model's name, or a downloaded model; without a quantization or a revision, all of those are removed
+    #[arg(value_name = "NAME|ORG/NAME[:QUANTIZATION][@REVISION]")]
+    model: String,
+    /// Remove the served model of this name, also if it is a Hugging Face id
+    #[arg(long, conflicts_with = "download_dir")]
+    served: bool,
+    /// The directory that models were downloaded into [default: the Hugging Face cache]
+    #[arg(long, value_name = "DIR")]
+    download_dir: Option<PathBuf>,
+    #[command(flatten)]
+    change: Change,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -85,6 +109,8 @@ pub async fn run(command: Model) -> Result<()> {
         Model::Show(args) => show(args),
         Model::Pull(args) => pull::run(&args),
         Model::List(args) => cached::list(&args),
+        Model::Add(args) => served::add(args).await,
+        Model::Remove(args) if args.served || !cached::is_download(&args) => served::remove(args.model, &args.change).await,
         Model::Remove(args) => cached::remove(&args),
         Model::Test(args) => smoke::run(&args).await,
         Model::Switch(args) => switch::run(args).await,

@@ -1,11 +1,15 @@
-//! `millctl requests`: recent requests, and where the time of one went.
+//! `millctl requests`: the requests of any period, and where the time of one went.
+
+use std::collections::BTreeSet;
 
 use anyhow::Result;
 use clap::Subcommand;
 use millrace_admin::Request;
-use millrace_admin::requests::{Attempt, Lifted, Phase, RequestList, RequestRecord, RequestsQuery};
+use millrace_admin::requests::{Attempt, Gap, Lifted, Neighbor, Phase, RequestList, RequestRecord, RequestsQuery};
 
-use super::output::{Ask, Change, seconds};
+use super::bottlenecks::in_words;
+use super::dates::{now_ms, parse_moment, rfc3339_ms};
+use super::output::{Ask, Change, Line, seconds};
 use super::prompt::OfModel;
 use super::route::{add_plans, clock};
 use super::table::{Cell, Field, Page, Tone, cell, joined, optional, or_dash, size, time, unwanted, word};
@@ -16,18 +20,28 @@ const AXIS_CHARS: u64 = 40;
 pub(crate) const COLUMNS: usize = 80;
 /// The end of an id that a list shows, and that `requests show` takes.
 const SHORT_ID_DIGITS: usize = 8;
+/// The requests in one answer. A longer list takes several.
+const PAGE_MAX: usize = 2048;
+const DAY_MS: u64 = 86_400_000;
 
 #[derive(Subcommand, Debug)]
 pub enum Requests {
     /// List the newest requests of all gateways
-    #[command(after_help = "Examples:\n  millctl requests list -w\n  millctl requests list --tenant acme --slower-than 2.5")]
+    #[command(after_help = "Examples:\n  millctl requests list -w\n  millctl requests list --tenant acme --slower-than 2.5\n  \
+                            millctl requests list --since 2027-01-31T10:10Z --until 2027-01-31T10:20Z --troubled")]
     List {
         #[command(flatten)]
         model: OfModel,
         /// Only of this tenant
         #[arg(long)]
         tenant: Option<String>,
-        /// Only those that failed, were retried, or were given up while they waited for session admission
+        /// Only those that arrived from this time on: RFC 3339, a date, or a time ago such as 90m. Without a zone it is UTC
+        #[arg(long, value_name = "TIME", value_parser = parse_moment)]
+        since: Option<u64>,
+        /// Only those that arrived before this time
+        #[arg(long, value_name = "TIME", value_parser = parse_moment)]
+        until: Option<u64>,
+        /// Only those that failed, missed their SLO, were retried, or were given up while they waited for session admission
         #[arg(long)]
         troubled: bool,
         /// Only those that took at least this long
@@ -39,10 +53,10 @@ pub enum Requests {
         #[command(flatten)]
         ask: Ask,
     },
-    /// One request's phases, routing costs, cache hits, KV transfers and retries
+    /// One request's waits, phases, neighbors, routing costs, cache hits, KV transfers and retries
     #[command(after_help = "Example:\n  millctl requests show 5d41f0c2")]
     Show {
-        /// The id of the request or of its response, the short id that `requests list` shows, or its trace id
+        /// The id of the request or of its response, the short id that `requests list` shows, its trace id, or the client's X-Request-Id
         id: String,
         #[command(flatten)]
         ask: Ask,
@@ -59,17 +73,20 @@ pub enum Requests {
 
 pub async fn run(command: Requests) -> Result<()> {
     match command {
-        Requests::List { model, tenant, troubled, slower_than, limit, ask } => {
+        Requests::List { model, tenant, since, until, troubled, slower_than, limit, ask } => {
             let slower_than_us = (slower_than.unwrap_or(0.0) * 1e6) as u64;
             let query = RequestsQuery {
                 tenant,
                 model: model.model,
-                limit: Some(limit),
+                since_ms: since,
+                until_ms: until,
                 troubled,
                 slower_than_us,
                 ..RequestsQuery::default()
             };
-            ask.show(Request::Requests(query), listed).await
+            let is_period = since.or(until).is_some();
+            let page = |list: &RequestList| listed(list, Footer { now_ms: now_ms(), limit: is_period.then_some(limit) });
+            ask.show_of(async |line: &mut Line| newest(line, query.clone(), limit).await, page).await.map(drop)
         }
         Requests::Show { id, ask } => {
             let id = Some(id.trim_start_matches("request/").to_owned());
@@ -78,6 +95,29 @@ pub async fn run(command: Requests) -> Result<()> {
         Requests::Unquarantine { id, change } => {
             let plan = format!("lift the quarantine of {id}");
             change.apply(&plan, Request::LiftQuarantine { id, here: false }, lifted).await
+        }
+    }
+}
+
+/// The newest requests, in as many answers as it takes.
+async fn newest(line: &mut Line, mut query: RequestsQuery, limit: usize) -> Result<RequestList> {
+    let mut all = RequestList::default();
+    let mut seen = BTreeSet::new();
+    loop {
+        query.limit = Some(limit.min(PAGE_MAX));
+        let RequestList { missing, requests, gaps, .. } = line.ask(&Request::Requests(query.clone())).await?;
+        all.missing = BTreeSet::from_iter(all.missing.into_iter().chain(missing)).into_iter().collect();
+        let new_gaps = Vec::from_iter(gaps.into_iter().filter(|gap| !all.gaps.contains(gap)));
+        all.gaps.extend(new_gaps);
+
+        // The next answer begins with the millisecond that this one ends in, since it may have more requests.
+        query.until_ms = requests.first().map(|oldest| oldest.at_ms + 1);
+        let count = all.requests.len();
+        all.requests.extend(requests.into_iter().rev().filter(|own| seen.insert((own.at_ms, own.id.clone(), own.gateway.clone()))));
+        if limit <= PAGE_MAX || all.requests.len() >= limit || all.requests.len() == count {
+            all.requests.truncate(limit);
+            all.requests.reverse();
+            return Ok(all);
         }
     }
 }
@@ -108,6 +148,7 @@ pub(crate) const REQUESTS: &[Field<RequestRecord>] = &[
     Field::wide("RETRIES", |request| unwanted(request.retries.into())),
     Field::narrow("OUTCOME", outcome_or_route),
     Field::wide("OUTCOME", outcome),
+    Field::wide("BOTTLENECK", |request| optional(request.bottleneck.as_ref())),
     Field::wide("TRACE", |request| cell(&request.trace_id)),
 ];
 
@@ -124,6 +165,7 @@ fn hit_rate(request: &RequestRecord) -> Cell {
 fn outcome_or_route(request: &RequestRecord) -> Cell {
     match request.retries {
         _ if request.outcome != "ok" => outcome(request),
+        0 if request.met_slo == Some(false) => word(format_args!("late {}", route(request)), false),
         0 => word(format_args!("ok {}", route(request)), true),
         1 => word("ok after 1 retry", false),
         retries => word(format_args!("ok after {retries} retries"), false),
@@ -134,20 +176,13 @@ fn outcome_or_route(request: &RequestRecord) -> Cell {
 fn outcome(RequestRecord { outcome, waiting_for, .. }: &RequestRecord) -> Cell {
     let Some(wait) = waiting_for else { return word(outcome, outcome == "ok" || outcome == "running") };
     let node = wait.node.as_ref().map(|node| format!(" ({node})")).unwrap_or_default();
-    cell(format_args!("waits for {}{node}", wait_in_words(&wait.reason))).tone(Tone::Warn)
+    cell(format_args!("waits for {}{node}", in_words(&wait.reason))).tone(Tone::Warn)
 }
 
-/// What a request with this `reason` waits for.
-pub(crate) fn wait_in_words(reason: &str) -> &str {
-    match reason {
-        "session_admission" => "session admission",
-        "kv_blocks" => "KV blocks",
-        "batch_slot" => "a batch slot",
-        "tpot_slo" => "step time within the TPOT SLO",
-        "prefill" => "prefill time",
-        "history_node" => "the node that has the history",
-        other => other,
-    }
+pub(crate) fn gap_in_words(gateway: &str, Gap { since_ms, until_ms, records, cause, .. }: &Gap) -> String {
+    let records = records.map_or_else(|| "the records".to_owned(), |count| format!("{count} records"));
+    let since = if *since_ms == 0 { String::new() } else { format!(" from {}", rfc3339_ms(*since_ms)) };
+    format!("{gateway} lacks {records}{since} up to {}: {cause}", rfc3339_ms(*until_ms))
 }
 
 /// The nodes of a request's last attempt.
@@ -156,8 +191,25 @@ fn route(request: &RequestRecord) -> String {
     if request.prefill == request.decode { prefill } else { format!("{prefill}>{}", or_dash(request.decode.as_ref())) }
 }
 
-fn listed(list: &RequestList) -> Page {
-    finished(Page::new().fit(COLUMNS).rows(REQUESTS, &list.requests), list)
+/// What decides the line below a list.
+#[derive(Clone, Copy, Default)]
+struct Footer {
+    now_ms: u64,
+    /// Set if a period was asked for.
+    limit: Option<usize>,
+}
+
+fn listed(list: &RequestList, footer: Footer) -> Page {
+    let mut page = Page::new().fit(COLUMNS).rows(REQUESTS, &list.requests);
+
+    // The rows have only the time of day.
+    if let Some((oldest, newest)) = list.requests.first().zip(list.requests.last())
+        && (footer.limit.is_some() || oldest.at_ms / DAY_MS != footer.now_ms / DAY_MS)
+    {
+        let more = if footer.limit == Some(list.requests.len()) { "; raise --limit for earlier ones" } else { "" };
+        page = page.line(format_args!("{} to {}{more}", rfc3339_ms(oldest.at_ms), rfc3339_ms(newest.at_ms)));
+    }
+    finished(page, list)
 }
 
 /// A request that failed over has a record on each gateway that is still up.
@@ -169,9 +221,10 @@ fn shown(list: &RequestList) -> Page {
     finished(page, list)
 }
 
-/// Adds the requests' names, and the gateways that are missing.
+/// Adds the requests' names, and what is missing.
 fn finished(page: Page, list: &RequestList) -> Page {
     let page = page.with_names("request", list.requests.iter().map(|request| &request.id));
+    let page = list.gaps.iter().fold(page, |page, gap| page.line(gap_in_words(&gap.gateway, gap)));
     if list.missing.is_empty() { page } else { page.line(format_args!("no answer from {}", joined(&list.missing))) }
 }
 
@@ -180,17 +233,16 @@ fn add_request(page: Page, request: &RequestRecord) -> Page {
     let model = or_dash(request.model.as_ref());
     let adapter = request.adapter.as_ref().map_or(String::new(), |name| format!(", adapter {name}"));
     let resumed = if request.resumed { " (resumed from another gateway)" } else { "" };
+    let client_id = request.client_request_id.as_ref().map_or(String::new(), |id| format!(", X-Request-Id {id}"));
     let mut page = page
         .cells([cell(&request.id), outcome(request), cell(format_args!("trace {}", request.trace_id))])
         .line(format_args!("tenant {tenant}, model {model}{adapter}, gateway {gateway}{resumed}"))
+        .line(format_args!("arrived {}{client_id}", rfc3339_ms(request.at_ms)))
         .line(format_args!(
             "{prompt_tokens} prompt tokens ({cached_tokens} cached), {output_tokens} output tokens, {retries} retries"
         ));
 
-    if request.admission_wait_us.is_some() {
-        let wait = time(request.admission_wait_us);
-        page = page.line(format_args!("It waited for {wait}: the KV caches were full with the histories of older sessions."));
-    }
+    page = causes(request).into_iter().fold(page, Page::line);
     if let Some(Some(miss)) = &request.cache_miss {
         page = page.line(&miss.explanation);
     }
@@ -198,7 +250,42 @@ fn add_request(page: Page, request: &RequestRecord) -> Page {
     let [total, ttft, itl, itl_max] = [Some(request.total_us), request.ttft_us, request.itl_us, request.itl_max_us].map(time);
     page = page.line(format_args!("{total} in all, TTFT {ttft}, inter-token latency {itl} (longest {itl_max})"));
     page = add_waterfall(page, request);
+    page = add_neighbors(page, request.neighbors.as_deref().unwrap_or_default());
     request.attempts.iter().flatten().fold(page, |page, attempt| add_attempt(page, attempt, request.choices != 1))
+}
+
+/// A sentence for its refusal, its SLO and each of its waits.
+fn causes(request: &RequestRecord) -> Vec<String> {
+    let mut sentences = Vec::from_iter(request.refusal.iter().map(|refusal| format!("It was refused: {refusal}.")));
+    if let Some(has_met_slo) = request.met_slo {
+        let limits = [("TTFT", request.slo_ttft_us), ("TPOT", request.slo_tpot_us)];
+        let limits = Vec::from_iter(limits.iter().filter(|(_, us)| us.is_some()).map(|(name, us)| format!("{name} {}", time(*us))));
+        sentences.push(format!("It {} its SLO ({}).", if has_met_slo { "met" } else { "missed" }, limits.join(", ")));
+    }
+    sentences.extend(request.bottleneck.iter().map(|name| format!("The bottleneck was {}.", in_words(name))));
+
+    for wait in &request.waits {
+        let duration = time(Some(wait.duration_us));
+        let node = wait.node.as_ref().map(|node| format!(" on {node}")).unwrap_or_default();
+        sentences.push(match wait.reason.as_str() {
+            "session_admission" => {
+                format!("It waited for {duration}: the KV caches were full with the histories of older sessions.")
+            }
+            reason => format!("It waited {duration} at the gateway for {}{node}.", in_words(reason)),
+        });
+    }
+    sentences
+}
+
+fn add_neighbors(page: Page, neighbors: &[Neighbor]) -> Page {
+    const FIELDS: &[Field<Neighbor>] = &[
+        Field::new("NODE", |neighbor| cell(&neighbor.node)),
+        Field::new("TENANT", |neighbor| cell(&neighbor.tenant)),
+        Field::new("REQUESTS", |neighbor| cell(neighbor.requests)),
+        Field::new("UNCACHED", |neighbor| cell(neighbor.uncached_tokens)),
+        Field::new("OUTPUT", |neighbor| cell(neighbor.output_tokens)),
+    ];
+    if neighbors.is_empty() { page } else { page.line("").line("Other requests on its nodes meanwhile:").rows(FIELDS, neighbors) }
 }
 
 fn add_waterfall(page: Page, request: &RequestRecord) -> Page {
@@ -232,6 +319,10 @@ fn add_attempt(page: Page, attempt: &Attempt, several_choices: bool) -> Page {
         page = page.line(format_args!("KV moved: {bytes} in {took}, of which {exposed} after prefill, {path}"));
     }
 
+    // A record from the disk has only the prediction.
+    if attempt.routing.is_empty() {
+        return page.line(format_args!("routing: predicted TTFT {}", time(Some(attempt.routing.cost.ttft_us))));
+    }
     let page = page
         .line(format_args!("routing: {}", attempt.routing.reason))
         .line("The router predicted these costs, for its choice and then for the alternatives:");
@@ -257,7 +348,7 @@ mod tests {
             {"prefill": "p-1", "decode": "d-2", "kv_bytes": 3 << 20},
             {"prefill": "d-1", "decode": "d-1", "kv_bytes": 0},
         ]);
-        let shown = listed(&from_value(json!({"requests": requests})).unwrap()).render(true, false);
+        let shown = listed(&from_value(json!({"requests": requests})).unwrap(), Footer::default()).render(true, false);
         let lines: Vec<&str> = shown.lines().collect();
         assert!(lines[1].contains(" p-1>d-2 ") && lines[1].contains(" 3.0 MiB "), "{shown}");
         assert!(lines[2].contains(" d-1 ") && !lines[2].contains('>'), "{shown}");
@@ -270,11 +361,12 @@ mod tests {
                 "prompt_tokens": 101_000, "cached_tokens": 100_269, "ttft_us": 420_000, "total_us": 57_731_000, "outcome": outcome,
                 "waiting_for": waiting_for})
         };
-        let plain = listed(&from_value(json!({"requests": [request("acme", "ok", Value::Null)]})).unwrap()).render(false, false);
+        let plain = listed(&from_value(json!({"requests": [request("acme", "ok", Value::Null)]})).unwrap(), Footer::default())
+            .render(false, false);
         assert!(plain.ends_with("00:00:00  5d41f0c2  acme    101000  99 %  420 ms  57.7 s  ok prefill-1>decode-1\n"), "{plain}");
 
         let waiting = request(&"long-".repeat(12), "running", json!({"reason": "tpot_slo", "node": "decode-1"}));
-        let shown = listed(&from_value(json!({"requests": [waiting]})).unwrap()).render(false, false);
+        let shown = listed(&from_value(json!({"requests": [waiting]})).unwrap(), Footer::default()).render(false, false);
         assert!(shown.ends_with("\n  waits for step time within the TPOT SLO (decode-1)\n"), "{shown}");
         assert!(shown.lines().all(|line| line.chars().count() <= COLUMNS), "{shown}");
     }

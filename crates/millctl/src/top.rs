@@ -22,6 +22,7 @@ use millrace_files::units::duration;
 
 use self::history::History;
 use self::terminal::{Key, Screen};
+use super::bottlenecks::overloads;
 use super::cluster::{add_unknown, heading, quorum};
 use super::output::{Line, colours_wanted, write_out};
 use super::requests::{COLUMNS, REQUESTS};
@@ -108,7 +109,7 @@ async fn look(line: &mut Line) -> Result<Look> {
     let status = line.ask(&Request::Status).await?;
     let at = Instant::now();
     // The rest of the page is of use without the requests.
-    let newest = Request::Requests(RequestsQuery { limit: Some(REQUESTS_SHOWN), ..RequestsQuery::default() });
+    let newest = Request::Requests(RequestsQuery { limit: Some(REQUESTS_SHOWN), recent: true, ..RequestsQuery::default() });
     let listed: RequestList = line.ask(&newest).await.unwrap_or_default();
     Ok(Look { at, status, requests: listed.requests })
 }
@@ -148,8 +149,12 @@ fn health(status: &Status) -> Cell {
     let gateways = status.members.iter().filter(|member| !member.is_well());
     let nodes = status.nodes.iter().filter(|node| node.is_missing());
     let models = status.models.iter().filter(|model| !model.ready);
-    let counts =
-        [(models.count(), "model", "not ready"), (gateways.count(), "gateway", "down"), (nodes.count(), "node", "not serving")];
+    let counts = [
+        (models.count(), "model", "not ready"),
+        (gateways.count(), "gateway", "down"),
+        (nodes.count(), "node", "not serving"),
+        (overloads(&status.members).len(), "model", "overloaded"),
+    ];
     let problems = counts.iter().filter(|(count, ..)| *count > 0);
     let problems =
         Vec::from_iter(problems.map(|(count, noun, state)| format!("{count} {noun}{} {state}", if *count > 1 { "s" } else { "" })));
@@ -266,6 +271,9 @@ fn page(before: &Look, now: &Look, history: &History) -> Page {
         .line(format_args!("prompt {:.0} tokens/s   output {:.1} tokens/s", all.prompt_tokens_s, all.output_tokens_s))
         .line(format_args!("cache hit {hit} now, {hit_ever} ever   first token {ttft}"));
     let page = page.line(transfers(before, now, seconds));
+    let overloads = Vec::from_iter(overloads(members).iter().map(ToString::to_string));
+    let lines = overloads.iter().flat_map(|overload| overload.rsplit_once("; ").into_iter().flat_map(<[_; 2]>::from));
+    let page = lines.fold(page, |page, line| page.cells([cell(line).tone(Tone::Warn)]));
     let page = super::sessions::add_lines(history.add_lines(page), &status.sessions);
     let page = add_gateways(add_unknown(page, &status.unknown), before, now);
     let page = tenants::add_table(page, &status.tenants).rows(NODES, &status.nodes);

@@ -13,8 +13,17 @@ use super::output::{Format, Line, Shape};
 use super::table::{Cell, Field, Page, cell, optional};
 
 /// The sums' columns in CSV.
-const AMOUNTS: [&str; 7] =
-    ["requests", "uncached_tokens", "cached_tokens", "output_tokens", "engine_us", "disk_kv_gib_hours", "shared_kv_gib_hours"];
+const AMOUNTS: [&str; 9] = [
+    "requests",
+    "uncached_tokens",
+    "cached_tokens",
+    "output_tokens",
+    "engine_us",
+    "disk_kv_gib_hours",
+    "shared_kv_gib_hours",
+    "refused",
+    "late",
+];
 
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  millctl usage --since 2027-01-01 --by day,tenant,key -o csv")]
@@ -88,7 +97,7 @@ fn page(usage: &Usage, by: &[&str]) -> Page {
         Field::new("MODEL", |row| optional(row.model.clone().flatten())),
         Field::new("TIER", |row| optional(row.tier.clone().flatten())),
     ];
-    let amounts: [Field<UsageRow>; 7] = [
+    let amounts: [Field<UsageRow>; 9] = [
         Field::new("REQUESTS", |row| cell(row.requests)),
         Field::new("UNCACHED", |row| cell(row.uncached_tokens)),
         Field::new("CACHED", |row| cell(row.cached_tokens)),
@@ -96,6 +105,8 @@ fn page(usage: &Usage, by: &[&str]) -> Page {
         Field::new("ENGINE", |row| engine_time(row.engine_us)),
         Field::new("DISK GIB-H", |row| gib_hours(row.disk_kv_gib_hours)),
         Field::new("SHARED GIB-H", |row| gib_hours(row.shared_kv_gib_hours)),
+        Field::new("REFUSED", |row| cell(row.refused)),
+        Field::new("LATE", |row| cell(row.late)),
     ];
     let fields = Vec::from_iter(chosen(names, by).chain(amounts));
     Page::new().line(format_args!("usage from {} to {} (UTC)", usage.since, usage.until)).rows(&fields, &usage.rows)
@@ -121,7 +132,8 @@ fn to_csv(usage: &Usage, by: &[&str]) -> String {
         let counts = [row.requests, row.uncached_tokens, row.cached_tokens, row.output_tokens, row.engine_us];
         // With the digits that JSON has.
         let hours = [row.disk_kv_gib_hours, row.shared_kv_gib_hours].map(|hours| Value::from(hours).to_string());
-        names.chain(counts.map(|count| count.to_string())).chain(hours).collect()
+        let misses = [row.refused, row.late].map(|count| count.to_string());
+        names.chain(counts.map(|count| count.to_string())).chain(hours).chain(misses).collect()
     };
     escape::csv(&[by, &AMOUNTS].concat(), usage.rows.iter().map(cells))
 }
@@ -135,9 +147,9 @@ mod tests {
     #[test]
     fn csv_has_the_chosen_columns_and_quotes_names() {
         let row = json!({"key": null, "model": "a,b", "requests": 2, "uncached_tokens": 30, "cached_tokens": 16, "output_tokens": 8,
-            "engine_us": 1500, "disk_kv_gib_hours": 0.5, "shared_kv_gib_hours": 0.0});
+            "engine_us": 1500, "disk_kv_gib_hours": 0.5, "shared_kv_gib_hours": 0.0, "refused": 3, "late": 1});
         let csv = to_csv(&from_value(json!({"rows": [row]})).unwrap(), &["key", "model"]);
-        assert_eq!(csv, format!("key,model,{}\n,\"a,b\",2,30,16,8,1500,0.5,0.0\n", AMOUNTS.join(",")));
+        assert_eq!(csv, format!("key,model,{}\n,\"a,b\",2,30,16,8,1500,0.5,0.0,3,1\n", AMOUNTS.join(",")));
     }
 
     #[test]
@@ -146,6 +158,6 @@ mod tests {
             &from_value(json!({"rows": [{"tenant": "-2-3", "model": "=1+1", "requests": 1}]})).unwrap(),
             &["tenant", "model"],
         );
-        assert_eq!(csv.lines().nth(1), Some("'-2-3,'=1+1,1,0,0,0,0,0.0,0.0"));
+        assert_eq!(csv.lines().nth(1), Some("'-2-3,'=1+1,1,0,0,0,0,0.0,0.0,0,0"));
     }
 }

@@ -430,7 +430,7 @@ impl Engine for ModelEngine {
             ranks,
             warnings: self.warnings.clone(),
             tokenizer_content: text.and_then(|text| text.content_digest()),
-            template_digest: text.map(|text| text.template_digest()),
+            tokenizer_parts: text.map(|text| text.tokenizer_parts()),
             config_digest: Some(self.config_digest),
             sampling_defaults: self.sampling_defaults.clone(),
         }

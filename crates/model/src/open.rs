@@ -429,7 +429,7 @@ impl Request<'_> {
         engine.config_digest = Some(checkpoint.weightless_digest());
         engine.sampling_defaults = checkpoint.generation().to_json();
         engine.tokenizer_content = checkpoint.text.as_ref().and_then(millrace_checkpoint::TextCodec::content_digest);
-        engine.template_digest = checkpoint.text.as_ref().map(millrace_checkpoint::TextCodec::template_digest);
+        engine.tokenizer_parts = checkpoint.text.as_ref().map(millrace_checkpoint::TextCodec::tokenizer_parts);
         Ok((engine, slab))
     }
 }

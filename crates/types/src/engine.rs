@@ -17,7 +17,7 @@ use crate::message::Options;
 pub use adapters::{AdapterCache, AdapterJob, AdapterLoader};
 pub use group::{GroupState, RankGroup, RoundLoad};
 pub use images::{ImageEmbeddings, ImageEncoder, ImageJob, RowImages, RowSpan};
-pub use info::{EngineInfo, HeadKv, MemoryLimits};
+pub use info::{EngineInfo, HeadKv, MemoryLimits, TOKENIZER_PARTS};
 pub use masks::{LateMasks, MaskError, MaskJob, Masker, TokenMask};
 pub use step::{OnLayer, RowOutput, SampledToken, StepInput, StepOutput, StepRow};
 

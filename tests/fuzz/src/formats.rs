@@ -86,6 +86,7 @@ fn log_entries_match_their_golden_bytes() {
     let adapter = Adapter::new("sql".into(), "/sql".into(), AdapterDigest([7; 32]));
     let added = Entry::Adapters(AdapterChange::Add(RegisteredAdapter::new(Some("acme".into()), "m".into(), adapter)));
     let others = samples::entries().into_iter().chain([added]).chain(weights_entries()).chain(accounting_entries());
+    let others = others.chain(model_entries());
     let entries: Vec<_> = samples::commands().into_iter().map(Entry::Command).chain(others).collect();
     let tags = [Command::TAGS, Entry::TAGS].concat();
     check_kinds("entry", 8, (&entries, &tags), Entry::encode, |bytes| Entry::decode(bytes).unwrap());
@@ -98,6 +99,29 @@ fn weights_entries() -> [Entry; 2] {
     let declare = WeightsChange::Declare { replica, files: Some([2; 32]), serving: [2; 32] };
     let switch = WeightsChange::Switch { from: Some([2; 32]), to: [3; 32], cause: Cause::Operator };
     [declare, switch].map(|change| Entry::Weights(model.clone(), change))
+}
+
+fn model_entries() -> [Entry; 4] {
+    use millrace_cluster::cluster::models::{AddedModel, ModelChange};
+    let files = [9; 32];
+    let model = AddedModel {
+        name: "embed".into(),
+        files,
+        dtype: "bf16".into(),
+        kv_dtype: "int8".into(),
+        block_tokens: 32,
+        max_model_len: Some(8192),
+        chat_template: Some("{{ a }}".into()),
+        source: "org/embed@main".into(),
+        has_local_node: true,
+    };
+    let changes = [
+        ModelChange::Upload { files, offset: 0, bytes: b"files".into() },
+        ModelChange::Add(model),
+        ModelChange::Remove { name: "m".into(), is_on_command_line: true },
+        ModelChange::Restore { name: "other".into() },
+    ];
+    changes.map(Entry::Models)
 }
 
 fn accounting_entries() -> [Entry; 3] {

@@ -471,7 +471,7 @@ fn adapter_list_frames() -> [Frame; 4] {
 
 fn accounting_frames(token: &ScoredToken) -> [Frame; 3] {
     let stored = millrace_types::message::StoredKv { disk_bytes: 4096, shared_bytes: 8192, ..Default::default() };
-    let details = NodeDetails { stored_kv: vec![stored], has_stalled: true, template_digest: Some([5; 32]), ..Default::default() };
+    let details = NodeDetails { stored_kv: vec![stored], has_stalled: true, tokenizer_parts: Some([5; 32]), ..Default::default() };
     let mut scored = token.clone();
     scored.engine_us = 1500;
     let placed = NodeDetails { cpu_placement: "1 thread on CPUs 0 (NUMA node 0)".into(), ..Default::default() };

@@ -254,7 +254,7 @@ impl Commit {
 }
 
 /// Every file besides the weights that Millrace may read of a model's directory.
-pub(super) fn small_files() -> impl Iterator<Item = &'static str> {
+pub(crate) fn small_files() -> impl Iterator<Item = &'static str> {
     [CONFIG, INDEX].into_iter().chain(OPTIONAL).chain(POOLING).chain(VOCABULARIES)
 }
 

@@ -1,5 +1,6 @@
 //! What a tokenizer and its chat template do, however their files were saved.
 
+use millrace_types::engine::TOKENIZER_PARTS;
 use serde_json::{Value, json};
 use tokenizers::DecoderWrapper;
 
@@ -24,23 +25,39 @@ impl TextCodec {
             model = model.replacen(&format!("\"{affix}\":\"\""), &format!("\"{affix}\":null"), 1);
         }
 
+        let parts = self.parts().concat();
+        Some(*blake3::hash([model, parts].concat().as_bytes()).as_bytes())
+    }
+
+    /// Four bytes of a digest for each of [`TOKENIZER_PARTS`], which tell a user what differs between two tokenizers.
+    #[must_use]
+    pub fn tokenizer_parts(&self) -> [u8; 32] {
+        let mut digests = [0; 32];
+        for (digest, part) in digests.chunks_mut(4).zip(self.parts()) {
+            digest.copy_from_slice(&blake3::hash(part.as_bytes()).as_bytes()[..4]);
+        }
+        digests
+    }
+
+    /// The JSON of each of [`TOKENIZER_PARTS`].
+    fn parts(&self) -> [String; TOKENIZER_PARTS.len()] {
+        let tokenizer = &self.tokenizer;
+        let templates: Vec<&str> = self.chat.sources().into_iter().map(str::trim_end).collect();
+        let named = ["bos_token", "eos_token"].map(|role| self.named_token(role));
+
         // The options of a byte-level decoder, and all offsets, have no effect on ids or text.
         let decoder =
             tokenizer.get_decoder().map(|decoder| Some(decoder).filter(|own| !matches!(own, DecoderWrapper::ByteLevel(_))));
-        let steps = json!([tokenizer.get_normalizer(), tokenizer.get_pre_tokenizer(), decoder.is_some(), decoder]);
-        let steps = steps.to_string().replace("\"trim_offsets\":false", "\"trim_offsets\":true");
-
-        let templates: Vec<&str> = self.chat.sources().into_iter().map(str::trim_end).collect();
-        let named = ["bos_token", "eos_token"].map(|role| self.named_token(role));
-        let rest = json!([tokenizer.get_added_vocabulary(), self.added_around(), named, templates]).to_string();
-        Some(*blake3::hash([model, steps, rest].concat().as_bytes()).as_bytes())
-    }
-
-    /// The part of [`Self::content_digest`] that comes from the chat templates.
-    #[must_use]
-    pub fn template_digest(&self) -> [u8; 32] {
-        let templates: Vec<&str> = self.chat.sources().into_iter().map(str::trim_end).collect();
-        *blake3::hash(json!(templates).to_string().as_bytes()).as_bytes()
+        let pre_tokenizer = json!(tokenizer.get_pre_tokenizer()).to_string();
+        [
+            json!(templates).to_string(),
+            json!(tokenizer.get_normalizer()).to_string(),
+            pre_tokenizer.replace("\"trim_offsets\":false", "\"trim_offsets\":true"),
+            json!([decoder.is_some(), decoder]).to_string().replace("\"trim_offsets\":false", "\"trim_offsets\":true"),
+            json!(tokenizer.get_added_vocabulary()).to_string(),
+            json!(self.added_around()).to_string(),
+            json!(named).to_string(),
+        ]
     }
 
     pub(crate) fn has_chat_template(&self, source: &str) -> bool {

@@ -96,8 +96,8 @@ impl Cluster {
         Answer::Policy(changed.map_or_else(PolicyAnswer::Refused, |()| PolicyAnswer::Done))
     }
 
-    pub(super) fn remove_adapters_of(&mut self, tenant: &str) {
-        let removed = Vec::from_iter(self.adapters.extract_if(.., |registered| registered.tenant.as_deref() == Some(tenant)));
+    pub(super) fn remove_adapters(&mut self, is_removed: impl Fn(&RegisteredAdapter) -> bool) {
+        let removed = Vec::from_iter(self.adapters.extract_if(.., |registered| is_removed(registered)));
         for registered in &removed {
             self.adapters_changed = self.applied;
             self.note_removed(registered);

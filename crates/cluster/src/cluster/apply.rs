@@ -47,7 +47,7 @@ impl Cluster {
         if let (Some((name, key)), Answer::Policy(PolicyAnswer::Done)) = (deleted, &answer) {
             self.storage.set_quota(key.owner(), 0);
             self.settings.remove(name);
-            self.remove_adapters_of(name);
+            self.remove_adapters(|adapter| adapter.tenant.as_ref() == Some(name));
         }
         answer
     }

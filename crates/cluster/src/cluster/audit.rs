@@ -14,7 +14,7 @@ use super::{Cluster, codec};
 
 /// How a checksum is computed. Replicas of two programs compare only what they compute alike: raise it with every change of
 /// [`Cluster::checksum`].
-const METHOD: u16 = 3;
+const METHOD: u16 = 4;
 /// Entries whose checksums are remembered.
 const NOTED_MAX: usize = 32;
 
@@ -126,6 +126,7 @@ impl Cluster {
         bytes.extend_from_slice(&codec::archive(&self.settings.image()));
         bytes.extend_from_slice(&codec::archive(&self.adapters));
         bytes.extend_from_slice(&codec::archive(&self.choices));
+        bytes.extend_from_slice(&codec::archive(&self.models.set));
         bytes.extend_from_slice(&self.usage.digest.to_le_bytes());
         Checksum { method: METHOD, index: self.applied, sum: xxhash_rust::xxh3::xxh3_128(&bytes) }
     }

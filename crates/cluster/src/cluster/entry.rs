@@ -10,6 +10,7 @@ use alloc::vec::Vec;
 use millrace_types::kinds::{KindError, Kinds};
 
 use super::codec::{self, ENTRY_FORMAT};
+use super::models::ModelChange;
 use super::usage::Report;
 use super::weights::{ModelKey, WeightsChange};
 use super::{
@@ -50,6 +51,8 @@ pub enum Entry {
     Usage(Report),
     /// Adds or revokes one API key of a tenant.
     Keys(String, KeyChange),
+    /// Adds or removes a model.
+    Models(ModelChange),
 }
 
 /// An entry as a log has it, whichever release wrote it.
@@ -103,7 +106,7 @@ impl Entry {
             Self::RaiseVersion { to } => _ = ClusterVersion::new(*to).ok_or(UnreadableEntry::Version(*to))?,
             // These are refused as they are applied.
             Self::SetStorageQuota { .. } | Self::SetTenantSettings { .. } | Self::Adapters(_) | Self::Weights(..) => {}
-            Self::Usage(_) | Self::Keys(..) => {}
+            Self::Usage(_) | Self::Keys(..) | Self::Models(_) => {}
         }
         Ok(())
     }
@@ -178,6 +181,7 @@ impl Cluster {
             Entry::SetTenantSettings { tenant, values } => self.set_tenant_settings(tenant, values),
             Entry::Adapters(change) => self.change_adapters(change),
             Entry::Weights(model, change) => self.change_weights(model, *change),
+            Entry::Models(change) => self.change_models(change),
             Entry::Usage(report) => self.record_usage(report, &codec::archive(report)),
             Entry::Keys(tenant, change) => {
                 Answer::Policy(self.policy.change_keys(tenant, *change).unwrap_or_else(PolicyAnswer::Refused))

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | 1 | The format |
 //! | 1 | The cluster version. It is an older one if the snapshot was taken while an older log was replayed. |
-//! | 4 + n, six times | A length and an archive, for each of the other fields of [`Parts`] |
+//! | 4 + n, seven times | A length and an archive, for each of the other fields of [`Parts`] |
 //! | The rest | The blocks of the KV index |
 
 use alloc::vec::Vec;
@@ -15,6 +15,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::adapters::{Adapters, Removed};
 use super::codec::{SNAPSHOT_FORMAT, archive, from_archive};
+use super::models::{Models, ModelsImage};
 use super::policy::PolicyImage;
 use super::settings::{SettingsImage, TenantSettings};
 use super::storage::Storage;
@@ -32,6 +33,7 @@ pub(super) struct Parts {
     pub adapters: Adapters,
     pub choices: Vec<Choice>,
     pub usage: LedgerImage,
+    pub models: ModelsImage,
 }
 
 /// The nodes, replicas and policy as they are written: sorted lists, nothing that can be derived.
@@ -79,6 +81,7 @@ impl Cluster {
             adapters: from_archive(take_archive(&mut rest)?)?,
             choices: from_archive(take_archive(&mut rest)?)?,
             usage: from_archive(take_archive(&mut rest)?)?,
+            models: from_archive(take_archive(&mut rest)?)?,
         };
         Self::from_parts(parts, rest)
     }
@@ -105,6 +108,7 @@ impl Cluster {
             adapters_changed: image.applied,
             choices: parts.choices,
             usage: Ledger::restore(parts.usage).map_err(CodecError::Inconsistent)?,
+            models: Models::restore(parts.models),
             replicas: image.replicas.into_iter().collect(),
             members: image.members.into_iter().collect(),
             removed: image.removed.into_iter().collect(),
@@ -132,6 +136,7 @@ impl Cluster {
             archive(&self.adapters),
             archive(&self.choices),
             archive(&self.usage.image()),
+            archive(&self.models.image()),
         ];
 
         let mut bytes = Vec::from([SNAPSHOT_FORMAT, self.version.number()]);

@@ -40,6 +40,7 @@ millrace_types::kinds! {
     // Kind 32 is read in `legacy`.
     33 rev 1: (tenant, change) => { Self::Keys(tenant, change) }
     34 rev 1: (report) => { Self::Usage(report) }
+    35 rev 1: (change) => { Self::Models(change) }
 }
 
 millrace_types::kinds! {

@@ -71,6 +71,8 @@ pub enum Quantity {
     EngineUs,
     DiskKibSeconds,
     SharedKibSeconds,
+    Refused,
+    Late,
 }
 
 /// A sum for each [`Quantity`], stored as a list without its trailing zeros.

@@ -119,6 +119,10 @@ impl Cluster {
         Answer::Policy(PolicyAnswer::Done)
     }
 
+    pub(super) fn forget_weights_of(&mut self, model: &str) {
+        self.choices.retain(|choice| choice.model.name != model);
+    }
+
     /// The last coordinator to get new files switches to them. Only a change of files overrules the operator.
     fn with_files(&self, mut choice: Choice, replica: ReplicaId, files: Option<WeightsDigest>) -> Choice {
         let before = choice.files_of(replica);

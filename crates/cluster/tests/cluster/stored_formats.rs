@@ -277,7 +277,7 @@ fn in_format_7(cluster: &Cluster) -> Vec<u8> {
     let snapshot = cluster.snapshot();
     let mut old = vec![7];
     let mut rest = &snapshot[2..];
-    for part in 0..6 {
+    for part in 0..7 {
         let len = u32::from_le_bytes(*rest.first_chunk().unwrap());
         let (archive, after) = rest.split_at(4 + len as usize);
         if part < 4 {

@@ -36,7 +36,7 @@ impl Gateway {
     /// What a request waits for at this gateway, and on which node. `None` if it does not wait.
     #[must_use]
     pub fn waits_for(&self, id: RequestId) -> Option<(WaitReason, Option<NodeId>)> {
-        self.models.iter().find_map(|served| served.dispatcher.lock().waits_for(id))
+        self.models.with_removed().find_map(|served| served.dispatcher.lock().waits_for(id))
     }
 
     /// The predicted time until the first request of `tenant` ends at this gateway, or without one, of any tenant.
@@ -77,7 +77,7 @@ impl Gateway {
     }
 
     pub(crate) fn hear_token(&self, now: Instant, model: usize, token: &TokenOut) {
-        let served = self.models.iter().nth(model).expect("an attempt is of a served model");
+        let served = self.models.with_removed().nth(model).expect("an attempt is of a served model");
         served.dispatcher.lock().token(now, token);
     }
 
@@ -94,7 +94,7 @@ impl Gateway {
 
     /// Lets time pass, also while no node reports. The sessions' clock stands still while all nodes are late.
     pub(crate) fn tick_dispatchers(&self, now: Instant) {
-        for served in self.models.iter() {
+        for served in self.models.with_removed() {
             self.dispatch(now, served, |dispatcher, cx| {
                 if !self.bind(served, None).is_ok_and(|bound| bound.are_nodes_late(now, cx.cluster)) {
                     dispatcher.sessions.tick(now);

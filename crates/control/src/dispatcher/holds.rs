@@ -75,7 +75,7 @@ impl Dispatcher {
             turn.rank.is_outside = true;
             self.sessions.hold(cx.now, turn);
             self.totals.sessions.delayed += 1;
-            self.set_held(cx.now, id, true);
+            self.set_held(cx, id, true);
         }
         self.follow(cx, id, admission);
     }
@@ -148,23 +148,26 @@ impl Dispatcher {
         let turn = self.requests.get_mut(&id).and_then(|request| request.turn.as_mut()).expect("only turns are admitted");
         if admission == Admission::TakesPlace {
             self.sessions.take_place(now, turn);
-            self.set_held(now, id, true);
+            self.set_held(cx, id, true);
             return self.follow(cx, id, self.admission(cx, id));
         }
 
         self.sessions.admit(now, turn, admission == Admission::Fits);
         if waiter.is_held {
             self.totals.sessions.delayed_us += waiter.waited(now).as_micros() as u64;
-            self.set_held(now, id, false);
+            self.set_held(cx, id, false);
         }
     }
 
-    fn set_held(&mut self, now: Instant, id: RequestId, is_held: bool) {
+    fn set_held(&mut self, cx: Context, id: RequestId, is_held: bool) {
         let waiter = self.waiting.get_mut(&id).expect("a held request waits");
         waiter.is_held = is_held;
         waiter.announced = None;
         if let Some(hold) = &waiter.applicant.spec.session_hold {
-            hold.update(now, is_held);
+            hold.update(cx.now, is_held);
+        }
+        if is_held {
+            self.log_wait(cx, id);
         }
     }
 

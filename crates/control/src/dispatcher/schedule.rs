@@ -102,6 +102,7 @@ impl Dispatcher {
             Ok(chosen) => self.start(cx, id, chosen, &light_on),
             Err(NotNow::Deferred(deferral)) => {
                 self.defer(now, id, deferral);
+                self.log_wait(cx, id);
                 return Some(deferral);
             }
             // While all nodes are late, the queue stays. They would else get all of it at once when they return.
@@ -120,6 +121,7 @@ impl Dispatcher {
                 self.decide(id, Verdict::AwaitHolder(holder));
             }
         }
+        self.log_wait(cx, id);
         None
     }
 

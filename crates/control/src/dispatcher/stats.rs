@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use millrace_types::ids::{NodeId, RequestId};
 use millrace_types::message::Lack;
 
-use super::{Dispatcher, UPDATE_INTERVAL};
+use super::{Context, Dispatcher, UPDATE_INTERVAL};
 use crate::route::CostModel;
 use crate::sessions::SessionStats;
 
@@ -153,6 +153,15 @@ impl Dispatcher {
             Some(Lack::PrefillTime) | None => WaitReason::Prefill,
         };
         Some((reason, obstacle.map(|obstacle| obstacle.node)))
+    }
+
+    /// Tells a request's record what it waits for from now on, or that its wait is over.
+    pub(super) fn log_wait(&self, cx: Context, id: RequestId) {
+        let Some(log) = self.requests.get(&id).and_then(|request| request.wait_log.as_ref()) else { return };
+        match self.waits_for(id) {
+            Some((reason, node)) => log.begin(cx.now, reason, node.and_then(|node| cx.cluster.node(node))),
+            None => log.end(cx.now),
+        }
     }
 
     /// The time until the first running request of `tenant` ends, or without one, of any tenant. `None` if none runs.

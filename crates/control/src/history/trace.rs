@@ -1,25 +1,44 @@
 //! A prompt as the hash ids of a trace. An id names a block and all tokens before it.
 
 use millrace_admin::trace::BlockRun;
+use millrace_types::identity::{Chain, Fingerprint, block_names};
 use millrace_types::sampling::mix;
 
 use super::summary::{Summary, Survey, TRACE_BLOCK_TOKENS, short};
+use crate::types::RequestSpec;
 
 /// A fine block doubles in size once this many blocks of its size fit before it. A shared prefix thus loses under 1/32 of its length.
 const BLOCKS_BEFORE_DOUBLING: u32 = 64;
 
+/// A prompt in the blocks of a trace.
+#[derive(Debug)]
+pub struct TraceBlocks {
+    pub hash_ids: Vec<u64>,
+    pub fine_blocks: Vec<BlockRun>,
+}
+
+impl TraceBlocks {
+    /// Needs no node, so a request that is refused has them too. `None` without a tenant's key. O(tokens).
+    #[must_use]
+    pub fn of(spec: &RequestSpec, block_tokens: u16) -> Option<Self> {
+        let chain = Chain::new(spec.tenant_key?, &Fingerprint::default(), &spec.cache_salt).with_images(&spec.options.images);
+        let whole_tokens = spec.tokens.len() - spec.tokens.len() % usize::from(block_tokens);
+        let survey = Survey { names: block_names(&chain, &spec.tokens[..whole_tokens], block_tokens.into()), ..Survey::default() };
+        let summary = Summary::of(spec, "", block_tokens, &survey)?;
+        Some(Self { hash_ids: survey.hash_ids(&summary), fine_blocks: survey.fine_blocks(&summary) })
+    }
+}
+
 impl Survey {
     /// The prompt's hash ids in a trace: one for each [`TRACE_BLOCK_TOKENS`], the last of them partial.
-    #[must_use]
-    pub fn hash_ids(&self, summary: &Summary) -> Vec<u64> {
+    fn hash_ids(&self, summary: &Summary) -> Vec<u64> {
         let blocks = 1..=summary.tokens.div_ceil(TRACE_BLOCK_TOKENS);
         blocks.map(|block| self.hash_id(summary, block * TRACE_BLOCK_TOKENS)).collect()
     }
 
     /// The prompt in blocks that grow from the KV block size to [`TRACE_BLOCK_TOKENS`], so that short prompts keep their sharing
     /// and long ones have few ids. All prompts of a model are cut at the same places.
-    #[must_use]
-    pub fn fine_blocks(&self, summary: &Summary) -> Vec<BlockRun> {
+    fn fine_blocks(&self, summary: &Summary) -> Vec<BlockRun> {
         let mut runs = Vec::new();
         let mut block_size = summary.block_tokens;
         let mut end = 0;

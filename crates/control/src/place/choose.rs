@@ -200,7 +200,7 @@ impl Gateway {
             block_tokens: self.block_tokens() as u32,
         };
         let mut watch = Watch::new(now, plan);
-        watch.model = self.models.iter().position(|served| std::sync::Arc::ptr_eq(served, &self.served)).unwrap_or(0);
+        watch.model = self.models.with_removed().position(|served| std::sync::Arc::ptr_eq(served, &self.served)).unwrap_or(0);
         watch.holder = route.reads.holder.map(|(holder, _)| holder);
         watch.prompt = samples::prompt_hash(&applicant.spec, &applicant.hashes);
         watch.shares_prompt = chosen.shares_prompt;

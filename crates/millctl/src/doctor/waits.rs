@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use millrace_admin::members::Member;
 
 use super::checks::{Check, Verdict};
-use crate::requests::wait_in_words;
+use crate::bottlenecks::{cure, in_words};
 
 /// A shorter wait is normal in a busy cluster.
 const LONG_WAIT_US: u64 = 30_000_000;
@@ -22,22 +22,12 @@ pub(super) fn checks(members: &[Member]) -> Vec<Check> {
     let mut checks = Vec::new();
     for ((model, reason), (requests, oldest_us)) in sums.into_iter().filter(|((_, reason), _)| reason != "session_admission") {
         let subject = if requests == 1 { "1 request waits".to_owned() } else { format!("{requests} requests wait") };
-        let detail = format!("{model}: {subject} for {}, the oldest for {} s", wait_in_words(&reason), oldest_us / 1_000_000);
+        let detail = format!("{model}: {subject} for {}, the oldest for {} s", in_words(&reason), oldest_us / 1_000_000);
         let is_long = oldest_us >= LONG_WAIT_US;
         let verdict = if is_long { Verdict::Warn } else { Verdict::Ok };
         checks.push(Check { name: "queue".into(), verdict, detail, cure: is_long.then(|| cure(&reason).into()) });
     }
     checks
-}
-
-fn cure(reason: &str) -> &'static str {
-    match reason {
-        "kv_blocks" => "add nodes that decode, or KV memory (--gpu-memory-utilization, or --kv-cache-size on a CPU)",
-        "batch_slot" => "raise the nodes' --max-num-seqs, or add nodes that decode",
-        "tpot_slo" => "add nodes that decode, or relax the tightest TPOT SLO",
-        "history_node" => "start that node again; without it, the requests soon go elsewhere",
-        _ => "add nodes; `millctl top` shows which tenants use them",
-    }
 }
 
 #[cfg(test)]

@@ -71,7 +71,7 @@ pub struct JoinArgs {
     /// from its nodes or the Hub if this machine lacks it]
     #[arg(long)]
     model: Option<PathBuf>,
-    /// Which of the cluster's models the node serves [default: the one that --model fits, as before, or the first]
+    /// Which of the cluster's models the node serves; with --model and --token, a new name adds that model [default: the one that --model fits, as before, or the first]
     #[arg(long, value_name = "NAME")]
     served_model_name: Option<String>,
     /// The address of this machine that other nodes reach [default: the one that reaches the first machine]
@@ -207,6 +207,10 @@ async fn enroll(args: &JoinArgs, dir: &Path) -> Result<Membership> {
     let mut membership = match (wire::ask(&address, &pin, &request).await, former) {
         (Ok((granted, own_ip)), former) => {
             key.install(&granted.ca, &granted.certificate)?;
+            let granted = match models::new_model(args, &granted)? {
+                Some(upload) => wire::add_model(&address, &pin, &request, upload).await?,
+                None => granted,
+            };
             let welcome = models::choose(args, granted, former.as_ref().map(|former| &former.welcome))?;
             let own_model = former.filter(|former| former.welcome.model == welcome.model).and_then(|former| former.own_model);
             Membership { version: VERSION, address, pin, own_ip, own_model, zone: None, welcome }
@@ -253,7 +257,7 @@ fn request(args: &JoinArgs, former: Option<&Welcome>, token: Option<Token>, csr:
     let role = args.role.clone().or_else(|| Some(former?.role.clone())).unwrap_or_else(|| Role::Decode.as_str().into());
     let name = args.name.clone().or_else(|| former.filter(|former| former.role == role).map(|former| former.name.clone()));
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-    Request { secret: token.map(|token| token.secret), role, name, host, csr }
+    Request { secret: token.map(|token| token.secret), role, name, host, csr, new_model: None }
 }
 
 fn kind_of(role: &str) -> Role {

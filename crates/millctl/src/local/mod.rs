@@ -18,6 +18,7 @@ mod legacy;
 mod loading;
 mod logs;
 mod model;
+mod model_nodes;
 mod more_models;
 mod node_args;
 mod nvidia_smi;
@@ -40,6 +41,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use futures_util::FutureExt;
+use futures_util::future::OptionFuture;
 use millrace_api::server::Server;
 use millrace_checkpoint::hub::ModelId;
 use millrace_net::shutdown::Shutdown;
@@ -59,6 +62,9 @@ use self::loading::{Loading, TICK};
 use self::logs::log_tail;
 pub use self::model::HubArgs;
 use self::model::Settings;
+pub(crate) use self::model::source as model_source;
+use self::model_nodes::ModelNodes;
+pub(crate) use self::more_models::ModelArg;
 use self::node_args::NodeArgs;
 pub use self::place::{Place, was_told_of};
 use self::port_guard::{Guard, History};
@@ -230,6 +236,8 @@ pub struct Local {
     /// `None` once it is reported.
     restored: Option<Restored>,
     settings: Settings,
+    /// `None` once the cluster serves.
+    model_nodes: Option<ModelNodes>,
     crew: Arc<Crew>,
     watching: JoinHandle<Place>,
     stop_watching: Shutdown,
@@ -255,6 +263,7 @@ impl Local {
         let nodes = processes.iter().filter(|spec| spec.kind != Role::Coordinator);
         let shutdown_timeout = nodes.map(|spec| stop_time::timeout(&spec.args)).max().unwrap_or_default();
         let (stop_watching, stop_front) = (Shutdown::new(), Shutdown::new());
+        let model_nodes = Some(ModelNodes::new(&place.file, dir.clone(), specs.clone(), crew.clone(), say.clone()));
         let (watcher, view, gateways) = Watcher::new(place, specs, &crew)?;
         let front = start_proxy(args, listener, gateways, stop_front.clone()).await?;
         say(&format!("folder {}", dir.display()));
@@ -269,6 +278,7 @@ impl Local {
             guard,
             restored,
             settings,
+            model_nodes,
             crew,
             view,
             watching,
@@ -284,7 +294,10 @@ impl Local {
     async fn serve(&mut self, args: &UpArgs, joins: Option<TcpListener>, model: PathBuf) -> Result<()> {
         let tokens = Tokens::of(&self.dir);
         tokens.publish(joins.as_ref().map(TcpListener::local_addr).transpose()?)?;
-        self.ready(Duration::from_secs(args.nodes.wait)).await?;
+        let mut model_nodes = self.model_nodes.take().expect("a cluster is served once");
+        let ready = self.ready(Duration::from_secs(args.nodes.wait));
+        tokio::try_join!(ready, model_nodes.restore().map(Ok))?;
+
         let scheme = if args.tls_cert.is_some() { "https" } else { "http" };
         tell(&format!("live page: {scheme}://{}/ui", browsable(self.http)));
         if self.is_temporary {
@@ -303,13 +316,18 @@ impl Local {
             ));
         }
         announce(&format!("{scheme}://{}", self.http));
-        if let Some(listener) = joins {
-            let (dir, settings, view, say) = (self.dir.clone(), self.settings.clone(), self.view.clone(), self.say.clone());
-            let other_models = args.fetched_models.iter().map(|model| model.shared.clone()).collect();
-            join::server::Server { dir, model, settings, other_models, view, say, granting: parking_lot::Mutex::default() }
-                .run(listener)
-                .await;
-        }
+
+        let server = join::server::Server {
+            dir: self.dir.clone(),
+            model,
+            settings: self.settings.clone(),
+            other_models: args.fetched_models.iter().map(|model| model.shared.clone()).collect(),
+            changes: model_nodes.changes(),
+            view: self.view.clone(),
+            say: self.say.clone(),
+            granting: parking_lot::Mutex::default(),
+        };
+        tokio::join!(model_nodes.follow(), OptionFuture::from(joins.map(|listener| server.run(listener))));
         std::future::pending().await
     }
 

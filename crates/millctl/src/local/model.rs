@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
+use millrace_admin::models::AddedModel;
 use millrace_checkpoint::hub::{Files, Hub, HubError, HubErrorKind, ModelId, Requirements};
 use millrace_checkpoint::{Checkpoint, WeightFiles, explain_missing};
 use millrace_options::flags::ModelLen;
@@ -58,6 +59,21 @@ impl Settings {
         settings.name.get_or_insert_with(|| model.default_name());
         settings.config_digest = Some(model.weightless_digest());
         Ok(settings)
+    }
+
+    /// Those of a model that was added to the cluster of these settings.
+    pub(crate) fn of_added(&self, model: &AddedModel) -> Self {
+        Self {
+            name: Some(model.name.clone()),
+            dtype: model.dtype.clone().unwrap_or_else(|| self.dtype.clone()),
+            kv_dtype: model.kv_dtype.clone().unwrap_or_else(|| self.kv_dtype.clone()),
+            block_size: model.block_tokens.unwrap_or(self.block_size),
+            max_model_len: model.max_model_len.map(|tokens| tokens as usize),
+            pool_tokens: self.pool_tokens.and(model.context_tokens),
+            checksum_engine: self.checksum_engine,
+            hf_overrides: None,
+            config_digest: None,
+        }
     }
 
     pub fn name(&self) -> &str {

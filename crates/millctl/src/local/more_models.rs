@@ -1,11 +1,13 @@
 //! The models that a local cluster serves beside its first. Each gets one decode node with one rank.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use anyhow::Result;
+use millrace_admin::models::AddedModel;
 use millrace_checkpoint::hub::ModelId;
 use millrace_options::flags::{ChatTemplateSource, ModelFlags, ModelLen};
+use millrace_types::layout::{Dtype, KvDtype};
 use millrace_types::limits::NAME_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 
@@ -19,6 +21,16 @@ pub struct ModelArg {
     name: String,
     path: PathBuf,
     options: Vec<(String, String)>,
+}
+
+/// The options of a [`ModelArg`].
+#[derive(Default)]
+struct Options {
+    dtype: Option<Dtype>,
+    kv_dtype: Option<KvDtype>,
+    block_tokens: Option<u16>,
+    max_model_len: Option<ModelLen>,
+    chat_template: Option<ChatTemplateSource>,
 }
 
 /// A model as other machines get it.
@@ -61,24 +73,49 @@ impl FromStr for ModelArg {
 }
 
 impl ModelArg {
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Its name and options, for `millctl model add`.
+    pub(crate) fn as_added(&self) -> Result<AddedModel> {
+        let options = self.parse_options()?;
+        Ok(AddedModel {
+            name: self.name.clone(),
+            dtype: options.dtype.map(|dtype| dtype.as_str().to_owned()),
+            kv_dtype: options.kv_dtype.map(|dtype| dtype.as_str().to_owned()),
+            block_tokens: options.block_tokens,
+            max_model_len: if let Some(ModelLen::Tokens(tokens)) = options.max_model_len { Some(tokens) } else { None },
+            chat_template: options.chat_template.map(|source| source.0),
+            ..AddedModel::default()
+        })
+    }
+
+    fn parse_options(&self) -> Result<Options> {
+        let mut options = Options::default();
+        for (key, value) in &self.options {
+            options.set(key, value).map_err(|reason| Exit::Usage.error(format!("the model {}: {key}: {reason}", self.name)))?;
+        }
+        Ok(options)
+    }
+
     /// The command line that would serve this model alone.
     fn alone(&self, first: &UpArgs) -> Result<UpArgs> {
-        let served = ModelFlags { max_model_len: first.keeps_state.then_some(ModelLen::Auto), ..Default::default() };
-        let mut args = UpArgs {
+        let options = self.parse_options()?;
+        let max_model_len = options.max_model_len.or(first.keeps_state.then_some(ModelLen::Auto));
+        Ok(UpArgs {
             model: self.path.clone(),
             model_name: Some(self.name.clone()),
-            served,
-            chat_template: None,
+            served: ModelFlags { max_model_len, ..Default::default() },
+            dtype: options.dtype.unwrap_or(first.dtype),
+            kv_dtype: options.kv_dtype.or(first.kv_dtype),
+            block_size: options.block_tokens.unwrap_or(first.block_size),
+            chat_template: options.chat_template,
             hf_overrides: None,
             quantization: None,
             nodes: first.nodes.for_other_model(),
             ..first.clone()
-        };
-        for (key, value) in &self.options {
-            set_option(&mut args, key, value)
-                .map_err(|reason| Exit::Usage.error(format!("the model {}: {key}: {reason}", self.name)))?;
-        }
-        Ok(args)
+        })
     }
 
     fn fetch(&self, first: &UpArgs) -> Result<FetchedModel> {
@@ -122,17 +159,19 @@ pub fn fetch(args: &UpArgs) -> Result<Vec<FetchedModel>> {
     args.more_models.iter().map(|model| model.fetch(args)).collect()
 }
 
-fn set_option(args: &mut UpArgs, key: &str, value: &str) -> Result<(), String> {
-    fn parse<T: FromStr<Err: ToString>>(value: &str) -> Result<T, String> {
-        value.parse().map_err(|error: T::Err| error.to_string())
+impl Options {
+    fn set(&mut self, key: &str, value: &str) -> Result<(), String> {
+        fn parse<T: FromStr<Err: ToString>>(value: &str) -> Result<Option<T>, String> {
+            value.parse().map(Some).map_err(|error: T::Err| error.to_string())
+        }
+        match key {
+            "dtype" => self.dtype = parse(value)?,
+            "kv-dtype" => self.kv_dtype = parse(value)?,
+            "block-tokens" => self.block_tokens = Some(millrace_options::parsers::parse_block_tokens(value)?),
+            "max-model-len" => self.max_model_len = parse(value)?,
+            "chat-template" => self.chat_template = parse(value)?,
+            _ => return Err("expected dtype, kv-dtype, block-tokens, max-model-len or chat-template".into()),
+        }
+        Ok(())
     }
-    match key {
-        "dtype" => args.dtype = parse(value)?,
-        "kv-dtype" => args.kv_dtype = Some(parse(value)?),
-        "block-tokens" => args.block_size = millrace_options::parsers::parse_block_tokens(value)?,
-        "max-model-len" => args.served.max_model_len = Some(parse(value)?),
-        "chat-template" => args.chat_template = Some(parse::<ChatTemplateSource>(value)?),
-        _ => return Err("expected dtype, kv-dtype, block-tokens, max-model-len or chat-template".into()),
-    }
-    Ok(())
 }

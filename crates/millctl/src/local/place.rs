@@ -273,6 +273,11 @@ fn make_certs(dir: &Path, file: &ClusterFile) -> Result<()> {
         let role = if node.kind == Role::Prefill.as_str() { Role::Prefill } else { Role::Decode };
         certs::issue(&authority, &certs, role, &node.name)?;
     }
+
+    let added = super::model_nodes::certificates(dir);
+    for node in fs::read_dir(&added).into_iter().flatten() {
+        certs::issue(&authority, &added, Role::Decode, &node?.file_name().to_string_lossy())?;
+    }
     Ok(())
 }
 

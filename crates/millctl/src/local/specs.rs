@@ -1,9 +1,11 @@
 //! The command lines of a local cluster's processes.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use millrace_admin::models::AddedModel;
 use millrace_types::message::Role;
 
 use super::model::Settings;
@@ -12,6 +14,7 @@ use super::process::Spec;
 use super::{Place, UpArgs};
 use crate::cluster_file::{ClusterFile, CoordinatorEntry};
 
+#[derive(Clone)]
 pub(crate) struct Specs {
     args: UpArgs,
     settings: Settings,
@@ -45,7 +48,8 @@ impl Specs {
         let origins = args.api.cors_origins.iter().map(|origin| flag("cors-origins", origin.to_str().ok()));
         let hosts = args.api.allowed_hosts.iter().map(|host| flag("allowed-hosts", Some(host)));
         let own = own.into_iter().chain(names).chain(origins).chain(hosts).flatten().chain(args.api.image_flags());
-        let own = own.chain(args.api.defaults.flags()).chain(args.api.responses.flags(place.dir.join("responses"))).collect();
+        let own = own.chain(args.api.defaults.flags()).chain(args.api.responses.flags(place.dir.join("responses")));
+        let own = own.chain(args.api.request_history.flags()).collect();
         let other_models = args.fetched_models.iter().map(|model| model.coordinator_flag.clone()).collect();
         let gateway = [own, settings.flags(&args.model), other_models, args.keys.store(&place.dir)?].concat();
         Ok(Self { args, settings, bin, gateway })
@@ -69,15 +73,40 @@ impl Specs {
         self.spec(place, (Role::Coordinator, &entry.name), [own, self.gateway.clone()].concat())
     }
 
-    fn nodes(&self, place: &Place) -> Result<Vec<Spec>> {
-        let kind = |kind: &str| if kind == Role::Prefill.as_str() { Role::Prefill } else { Role::Decode };
-        let nodes: Vec<(Role, &str)> = place.file.nodes.iter().map(|node| (kind(&node.kind), node.name.as_str())).collect();
+    /// The names of the nodes of each model on the command line.
+    pub fn nodes_by_model(&self, file: &ClusterFile) -> BTreeMap<String, Vec<String>> {
+        let mut names = Vec::from_iter(file.nodes.iter().map(|node| node.name.clone()));
+        let own_nodes = names.split_off(names.len() - self.args.fetched_models.len());
+        let others =
+            self.args.fetched_models.iter().zip(own_nodes).map(|(model, node)| (model.shared.settings.name().into(), vec![node]));
+        others.chain([(self.settings.name().into(), names)]).collect()
+    }
+
+    /// The node of a model that was added at run time. It gets the device and the cores that it would get as the last of all.
+    pub fn added_node(&self, file: &ClusterFile, dir: &Path, name: &str, model: &AddedModel) -> Result<Spec> {
+        let mut nodes = nodes_of(file);
+        nodes.push((Role::Decode, name));
+        let own = self.args.nodes.flags_with_other_models(dir, &nodes, self.args.fetched_models.len() + 1, None)?.pop();
+
+        let mut flags = self.settings.of_added(model).node_flags(Path::new(&model.source));
+        flags.extend(self.node_addresses(file).into_iter().chain(own.unwrap_or_default()));
+        flags.push(format!("--cluster={}", file.cluster));
+        flags.push(format!("--certs={}", super::model_nodes::certificates(dir).join(name).display()));
+        let spec = Spec::new((&self.bin, dir), (Role::Decode, name), flags, !self.args.nodes.no_restart);
+        Ok(Spec { env: self.args.nodes.hub.variables(), ..spec })
+    }
+
+    fn node_addresses(&self, file: &ClusterFile) -> Vec<String> {
         let ip = self.args.listen.map_or(IpAddr::from(Ipv4Addr::LOCALHOST), |listen| listen.ip());
-        let common = vec![
-            format!("--coordinators={}", addresses(&place.file, |entry| !entry.removed)),
+        vec![
+            format!("--coordinators={}", addresses(file, |entry| !entry.removed)),
             format!("--listen={}", SocketAddr::new(ip, 0)),
             "--health=127.0.0.1:0".into(),
-        ];
+        ]
+    }
+
+    fn nodes(&self, place: &Place) -> Result<Vec<Spec>> {
+        let (nodes, common) = (nodes_of(&place.file), self.node_addresses(&place.file));
         let others = &self.args.fetched_models;
         let mut models = vec![self.settings.node_flags(&self.args.model); nodes.len() - others.len()];
         models.extend(others.iter().map(|other| other.shared.settings.node_flags(&other.path)));
@@ -93,6 +122,11 @@ impl Specs {
         flags.push(format!("--certs={}", place.file.certs.join(name).display()));
         Spec::new((&self.bin, &place.dir), (kind, name), flags, !self.args.nodes.no_restart)
     }
+}
+
+fn nodes_of(file: &ClusterFile) -> Vec<(Role, &str)> {
+    let kind = |kind: &str| if kind == Role::Prefill.as_str() { Role::Prefill } else { Role::Decode };
+    file.nodes.iter().map(|node| (kind(&node.kind), node.name.as_str())).collect()
 }
 
 /// Replicas as `--peers` and `--coordinators` take them.

@@ -8,6 +8,7 @@ use clap::Args;
 use millrace_checkpoint::hub::{CachedModel, Hub, ModelId};
 use serde_json::{Value, json};
 
+use super::RemoveArgs;
 use super::pull::with_exit;
 use crate::exit::Exit;
 use crate::output::Shape;
@@ -31,40 +32,32 @@ pub struct CacheArgs {
     shape: Shape,
 }
 
-#[derive(Args, Debug)]
-pub struct RemoveArgs {
-    /// The model; without a quantization or a revision, all of them are removed
-    #[arg(value_name = "ORG/NAME[:QUANTIZATION][@REVISION]")]
-    model: String,
-    /// Print what would be removed, and change nothing
-    #[arg(long)]
-    dry_run: bool,
-    #[command(flatten)]
-    cache: CacheArgs,
+fn hub(download_dir: Option<&PathBuf>) -> Hub {
+    let mut hub = Hub::from_env();
+    hub.cache = download_dir.cloned().or(hub.cache);
+    hub
 }
 
-impl CacheArgs {
-    fn hub(&self) -> Hub {
-        let mut hub = Hub::from_env();
-        hub.cache = self.download_dir.clone().or(hub.cache);
-        hub
-    }
+/// Whether `model remove` means a download. Few ids lack an organisation, so such a name is one only if the cache has it.
+pub fn is_download(args: &RemoveArgs) -> bool {
+    let is_cached = || hub(None).cached_models().is_ok_and(|all| all.iter().any(|model| model.id.repository == args.model));
+    args.download_dir.is_some() || args.model.contains(['/', '@', ':']) || is_cached()
 }
 
 pub fn list(args: &CacheArgs) -> Result<()> {
-    let answer = json!({"models": rows(&args.hub().cached_models().map_err(with_exit)?)});
+    let answer = json!({"models": rows(&hub(args.download_dir.as_ref()).cached_models().map_err(with_exit)?)});
     args.shape.print(&answer, &Page::new().objects("model", "name", COLUMNS, &answer["models"]))
 }
 
 pub fn remove(args: &RemoveArgs) -> Result<()> {
     let id: ModelId = args.model.parse().map_err(|reason| Exit::Usage.error(format!("{}: {reason}", args.model)))?;
-    let removal = args.cache.hub().removal(&id, args.model.contains('@'));
-    let removal = removal.and_then(|removal| if args.dry_run { Ok(removal) } else { removal.apply().map(|()| removal) });
+    let removal = hub(args.download_dir.as_ref()).removal(&id, args.model.contains('@'));
+    let removal = removal.and_then(|removal| if args.change.dry_run { Ok(removal) } else { removal.apply().map(|()| removal) });
     let removal = removal.map_err(with_exit).with_context(|| format!("removing {}", args.model))?;
-    let answer = json!({"models": rows(&removal.models), "freed_bytes": removal.bytes, "dry_run": args.dry_run});
-    let (verb, size) = (if args.dry_run { "would remove" } else { "removed" }, ByteSize(removal.bytes));
+    let answer = json!({"models": rows(&removal.models), "freed_bytes": removal.bytes, "dry_run": args.change.dry_run});
+    let (verb, size) = (if args.change.dry_run { "would remove" } else { "removed" }, ByteSize(removal.bytes));
     let page = Page::new().line(format_args!("{verb} {}: {size}", args.model));
-    args.cache.shape.print(&answer, &page.objects("model", "name", COLUMNS, &answer["models"]))
+    args.change.shape.print(&answer, &page.objects("model", "name", COLUMNS, &answer["models"]))
 }
 
 fn rows(models: &[CachedModel]) -> Vec<Value> {

@@ -154,7 +154,7 @@ impl Config {
         details.ranks = info.ranks;
         details.sampling_defaults = info.sampling_defaults;
         details.tokenizer_content = info.tokenizer_content;
-        details.template_digest = info.template_digest;
+        details.tokenizer_parts = info.tokenizer_parts;
         details.rollout = self.rollout;
         let remote_weights = warnings::of_remote_weights(&self.placement);
         details.cpu_placement = self.placement.summary;

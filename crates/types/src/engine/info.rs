@@ -9,6 +9,17 @@ use crate::layout::{HeadPages, Windows};
 use crate::message::Ranks;
 use crate::speculate::Speculation;
 
+/// What can differ between two tokenizers beside their vocabulary.
+pub const TOKENIZER_PARTS: [&str; 7] = [
+    "chat template",
+    "the tokenizer's normalizer",
+    "the tokenizer's pre-tokenizer",
+    "the tokenizer's decoder",
+    "the list of added tokens",
+    "the tokenizer's post-processor",
+    "bos_token or eos_token",
+];
+
 /// All that stays the same while an [`Engine`](super::Engine) serves. The default describes one that only executes steps.
 #[derive(Clone)]
 pub struct EngineInfo {
@@ -63,8 +74,8 @@ pub struct EngineInfo {
     pub warnings: Vec<(String, String)>,
     /// A digest of the tokenizer and its chat templates that does not depend on how their files were saved.
     pub tokenizer_content: Option<[u8; 32]>,
-    /// A digest of the chat templates alone, by which a refusal names the part that differs.
-    pub template_digest: Option<[u8; 32]>,
+    /// Four bytes of a digest for each of [`TOKENIZER_PARTS`], by which a refusal names the part that differs.
+    pub tokenizer_parts: Option<[u8; 32]>,
     /// The digest of the model's config alone. A coordinator without the weights admits only nodes that report its own.
     pub config_digest: Option<[u8; 32]>,
     /// The sampling defaults in the model's files, as a JSON object. Empty if they are not known.
@@ -92,7 +103,7 @@ impl Default for EngineInfo {
             ranks: None,
             warnings: Vec::new(),
             tokenizer_content: None,
-            template_digest: None,
+            tokenizer_parts: None,
             config_digest: None,
             sampling_defaults: String::new(),
         }

@@ -52,8 +52,8 @@ pub struct NodeDetails {
     pub sampling_defaults: String,
     /// The nodes to which its newest link sends KV through shared memory, and not over QUIC.
     pub shared_memory_peers: Vec<String>,
-    /// See [`crate::engine::EngineInfo::template_digest`].
-    pub template_digest: Option<[u8; 32]>,
+    /// See [`crate::engine::EngineInfo::tokenizer_parts`].
+    pub tokenizer_parts: Option<[u8; 32]>,
     /// `None` if its engine has no adapters, so that it needs no list of them.
     pub adapter_copies: Option<super::CopyReport>,
     /// The tenants that have the most KV in its storage tiers.

@@ -130,7 +130,7 @@ tables! {
         225 optional: tokenizer_content,
         232 optional: sampling_defaults,
         240 optional: shared_memory_peers,
-        261 optional: template_digest,
+        261 optional: tokenizer_parts,
         263 optional: adapter_copies,
         264 optional: stored_kv,
         265 optional: has_stalled,

@@ -29,6 +29,7 @@ pub(in crate::cluster) fn read(bytes: &[u8]) -> Result<Cluster, CodecError> {
         adapters: Default::default(),
         choices: Default::default(),
         usage: Default::default(),
+        models: Default::default(),
     };
     if len & WITH_STORAGE != 0 {
         parts.storage = from_archive(take_archive(&mut rest)?)?;

@@ -3,12 +3,26 @@
 use std::path::Path;
 
 use anyhow::Result;
+use millrace_admin::models::AddedModel;
 use millrace_checkpoint::hub::Requirements;
 
 use super::JoinArgs;
 use super::wire::{Granted, Welcome};
 use crate::exit::Exit;
 use crate::local::more_models::SharedModel;
+use crate::model::served::Upload;
+
+/// The model that the flags name, if the cluster does not serve it yet.
+pub(super) fn new_model(args: &JoinArgs, granted: &Granted) -> Result<Option<Upload>> {
+    let Some((name, named)) = args.served_model_name.as_ref().zip(args.model.as_ref()) else { return Ok(None) };
+    let mut served = granted.other_models.iter().map(|model| &model.settings).chain([&granted.welcome.settings]);
+    if served.any(|settings| settings.name() == name) {
+        return Ok(None);
+    }
+
+    let path = args.nodes.hub.fetch("--model", named, &Requirements::default())?;
+    Upload::of(AddedModel { name: name.clone(), ..AddedModel::default() }, named, &path).map(Some)
+}
 
 /// The welcome for the model that the flags name, else for the one of the `former` welcome, else for the first.
 pub(super) fn choose(args: &JoinArgs, granted: Granted, former: Option<&Welcome>) -> Result<Welcome> {
@@ -19,7 +33,9 @@ pub(super) fn choose(args: &JoinArgs, granted: Granted, former: Option<&Welcome>
 
     let chosen = match (&args.served_model_name, &args.model) {
         (Some(name), _) => {
-            named(name).ok_or_else(|| Exit::NotFound.error(format!("the cluster serves {names}, and not {name}")))?
+            let unknown =
+                || Exit::NotFound.hinted(format!("the cluster serves {names}, and not {name}"), "to add it, give --model too");
+            named(name).ok_or_else(unknown)?
         }
         (None, Some(path)) if models.len() > 1 => match path.to_str().and_then(named) {
             Some(model) => model,

@@ -7,22 +7,30 @@ use std::time::Duration;
 
 use anyhow::Result;
 use data_encoding::BASE64;
+use millrace_admin::models::{AddedModel, ModelChanges};
+use millrace_cluster::cluster::models::FILES_BYTES_MAX;
 use millrace_net::pki::Authority;
 use millrace_net::pki::enroll::SigningRequest;
 use millrace_types::message::Role;
 use parking_lot::Mutex;
+use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
 
 use super::names::{self, Names, Owner};
 use super::token::{Tokens, digest};
 use super::wire::{self, Granted, Greeting, Request, Response, Welcome};
+use crate::ask::Asker;
 use crate::cluster_file::{ClusterFile, load, save};
 use crate::local::model::Settings;
+use crate::local::more_models::SharedModel;
 use crate::local::specs::addresses;
 use crate::local::{Say, View};
+use crate::model::served::Upload;
 
 /// Exchanges at a time; further connections wait in the listener's queue.
 const CONNECTIONS_MAX: usize = 64;
@@ -35,7 +43,9 @@ pub struct Server {
     /// See [`Welcome::model`].
     pub model: PathBuf,
     pub settings: Settings,
-    pub other_models: Vec<crate::local::more_models::SharedModel>,
+    pub other_models: Vec<SharedModel>,
+    /// The models that were added or removed since.
+    pub changes: watch::Receiver<ModelChanges>,
     pub view: watch::Receiver<View>,
     pub say: Say,
     /// Held while the record of names is read and written.
@@ -50,22 +60,81 @@ impl Server {
             tokio::select! {
                 Some(_) = exchanges.join_next() => {}
                 accepted = listener.accept(), if exchanges.len() < CONNECTIONS_MAX => match accepted {
-                    Ok((stream, peer)) => drop(exchanges.spawn(tokio::time::timeout(wire::TIMEOUT, server.clone().exchange(stream, peer)))),
+                    Ok((stream, peer)) => drop(exchanges.spawn(server.clone().exchange(stream, peer))),
                     Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
                 },
             }
         }
     }
 
-    async fn exchange(self: Arc<Self>, mut stream: TcpStream, peer: SocketAddr) -> Result<()> {
+    async fn exchange(self: Arc<Self>, stream: TcpStream, peer: SocketAddr) -> Result<()> {
+        let (mut stream, new_model) = timeout(wire::TIMEOUT, self.grant(stream, peer)).await??;
+        let Some((granted, model, bytes)) = new_model else { return Ok(()) };
+
+        let exchange = async {
+            let mut files = vec![0; bytes];
+            stream.read_exact(&mut files).await?;
+            let response = self.add_model(granted, Upload { model, files }).await;
+            wire::send(&mut stream, &response).await
+        };
+        timeout(wire::MODEL_TIMEOUT, exchange).await?
+    }
+
+    /// Answers a request. Also returns what it was granted, if it may now send the files of a new model.
+    async fn grant(
+        &self,
+        mut stream: TcpStream,
+        peer: SocketAddr,
+    ) -> Result<(TlsStream<TcpStream>, Option<(Granted, AddedModel, usize)>)> {
         let authority = Authority::load(&self.dir.join("certs"))?;
         wire::send(&mut stream, &Greeting { millrace_join: wire::VERSION, ca: BASE64.encode(authority.der()) }).await?;
         let mut stream = TlsAcceptor::from(Arc::new(authority.enrollment_tls()?)).accept(stream).await?;
-        let response = self.answer(&authority, &wire::receive(&mut stream).await?);
-        if let Ok(Granted { welcome, .. }) = &response {
+        let request: Request = wire::receive(&mut stream).await?;
+
+        let response = self.check_new_model(&request).and_then(|()| self.answer(&authority, &request));
+        if let (Ok(Granted { welcome, .. }), None) = (&response, &request.new_model) {
             (self.say)(&format!("{} at {} got a {} certificate", welcome.name, peer.ip(), welcome.role));
         }
-        wire::send(&mut stream, &response).await
+        wire::send(&mut stream, &response).await?;
+        Ok((stream, response.ok().zip(request.new_model).map(|(granted, (model, bytes))| (granted, model, bytes))))
+    }
+
+    /// To add a model takes a valid token. A machine that merely restarts must not bring back one that was removed.
+    fn check_new_model(&self, request: &Request) -> Result<(), String> {
+        let Some((model, bytes)) = &request.new_model else { return Ok(()) };
+        let lacks_token = || format!("denied: the cluster does not serve {}; to add it, give --token", model.name);
+        Tokens::of(&self.dir)
+            .check(request.secret.as_ref().ok_or_else(lacks_token)?)
+            .map_err(|reason| format!("denied: {reason}"))?;
+        if *bytes > FILES_BYTES_MAX { Err("usage: the model's config and tokenizer are too large".into()) } else { Ok(()) }
+    }
+
+    async fn add_model(&self, mut granted: Granted, mut upload: Upload) -> Response {
+        // The joining machine runs the node. This one must not open a path that another has named.
+        upload.model.has_local_node = false;
+        let file = ClusterFile::load(&self.dir).map_err(failed)?;
+        let mut asker = Asker::new(&self.dir, &file).map_err(failed)?;
+        let added = upload.send(&mut asker).await;
+        asker.close().await;
+
+        let added = added.map_err(failed)?;
+        (self.say)(&format!("{} has added the model {}", granted.welcome.name, added.name));
+        granted.other_models.push(self.shared(&added));
+        Ok(granted)
+    }
+
+    /// The served models, with the default one first.
+    fn models(&self) -> Vec<SharedModel> {
+        let changes = self.changes.borrow();
+        let first = SharedModel { model: self.model.clone(), settings: self.settings.clone() };
+        let mut models = Vec::from_iter(std::iter::once(first).chain(self.other_models.iter().cloned()));
+        models.retain(|model| changes.removed.iter().all(|name| name != model.settings.name()));
+        models.extend(changes.added.iter().map(|model| self.shared(model)));
+        models
+    }
+
+    fn shared(&self, model: &AddedModel) -> SharedModel {
+        SharedModel { model: model.source.clone().into(), settings: self.settings.of_added(model) }
     }
 
     fn answer(&self, authority: &Authority, request: &Request) -> Response {
@@ -75,15 +144,17 @@ impl Server {
         let name = self.name(Owner { role: role.as_str().into(), key: digest(csr.key()) }, request)?;
         let file = ClusterFile::load(&self.dir).map_err(failed)?;
         let certificate = authority.sign_request(&csr, role, &name).map_err(failed)?;
+        let mut models = self.models().into_iter();
+        let SharedModel { model, settings } = models.next().ok_or("unavailable: the cluster serves no model")?;
         let welcome = Welcome {
             name,
             role: role.as_str().into(),
             coordinators: addresses(&file, |entry| !entry.removed),
             cluster: file.cluster,
-            model: self.model.clone(),
-            settings: self.settings.clone(),
+            model,
+            settings,
         };
-        Ok(Granted { ca: authority.bundle().into(), certificate, welcome, other_models: self.other_models.clone() })
+        Ok(Granted { ca: authority.bundle().into(), certificate, welcome, other_models: models.collect() })
     }
 
     /// The name that the key already has, or a new one if the token is valid. A revoked key gets neither.
@@ -125,7 +196,6 @@ mod tests {
     use clap::Parser;
     use millrace_net::pki::Identity;
     use millrace_net::pki::enroll::OwnKey;
-    use tokio::io::AsyncReadExt;
 
     use super::super::token::{DEFAULT_TTL, Token};
     use super::*;
@@ -154,6 +224,7 @@ mod tests {
             model: "m".into(),
             settings,
             other_models: Vec::new(),
+            changes: watch::Sender::default().subscribe(),
             view,
             say,
             granting: Mutex::default(),
@@ -165,7 +236,14 @@ mod tests {
     impl First {
         fn request(&self, machine: &str, role: &str, name: &str) -> Request {
             let csr = OwnKey::open(&self.dir.path().join(machine)).unwrap().request().unwrap();
-            Request { secret: Some(self.token.secret.clone()), role: role.into(), name: Some(name.into()), host: "h".into(), csr }
+            Request {
+                secret: Some(self.token.secret.clone()),
+                role: role.into(),
+                name: Some(name.into()),
+                host: "h".into(),
+                csr,
+                new_model: None,
+            }
         }
 
         async fn ask(&self, request: Request) -> Result<Granted, Exit> {

@@ -3,6 +3,7 @@
 //! 1. The server sends its CA certificate in the clear. The client compares its digest with the token's pin.
 //! 2. They start TLS, in which the client trusts only that CA and checks that the server has a coordinator's role.
 //! 3. Only then does the client send the token's secret and a signing request. The server answers with a certificate or a refusal.
+//! 4. A request with a new model gets that answer twice. Between them the client sends the model's packed files.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -11,6 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use data_encoding::BASE64;
+use millrace_admin::models::AddedModel;
 use millrace_net::pki::{PeerIdentity, TLS_NAME, enroll};
 use millrace_types::message::Role;
 use serde::de::DeserializeOwned;
@@ -23,10 +25,12 @@ use tokio_rustls::client::TlsStream;
 use super::token::digest;
 use crate::exit::Exit;
 use crate::local::model::Settings;
+use crate::model::served::Upload;
 
 pub const VERSION: u32 = 1;
-/// Time for the whole exchange.
+/// Time for the whole exchange, and more for a new model.
 pub const TIMEOUT: Duration = Duration::from_secs(15);
+pub const MODEL_TIMEOUT: Duration = Duration::from_secs(120);
 const LINE_BYTES_MAX: u64 = 64 << 10;
 
 #[derive(Serialize, Deserialize)]
@@ -44,6 +48,9 @@ pub struct Request {
     pub name: Option<String>,
     pub host: String,
     pub csr: String,
+    /// A model that the cluster is to serve too, and the bytes of its packed files.
+    #[serde(default)]
+    pub new_model: Option<(AddedModel, usize)>,
 }
 
 impl Request {
@@ -101,6 +108,23 @@ pub async fn ask(address: &str, pin: &str, request: &Request) -> Result<(Granted
         Ok((response.map_err(|reason| refused(&reason))?, stream.get_ref().0.local_addr()?.ip()))
     };
     tokio::time::timeout(TIMEOUT, exchange).await.map_err(|_| unreachable(address, &"timed out"))?
+}
+
+/// [`ask`], for a machine that brings a new model.
+pub async fn add_model(address: &str, pin: &str, request: &Request, upload: Upload) -> Result<Granted> {
+    let request = Request { new_model: Some((upload.model, upload.files.len())), ..request.clone() };
+    let exchange = async {
+        let mut stream = connect(address, pin).await?;
+        send(&mut stream, &request).await.map_err(|error| unreachable(address, &error))?;
+        let allowed: Response = receive(&mut stream).await.map_err(|error| unreachable(address, &error))?;
+        allowed.map_err(|reason| refused(&reason))?;
+
+        stream.write_all(&upload.files).await.map_err(|error| unreachable(address, &error))?;
+        stream.flush().await.map_err(|error| unreachable(address, &error))?;
+        let added: Response = receive(&mut stream).await.map_err(|error| unreachable(address, &error))?;
+        added.map_err(|reason| refused(&reason))
+    };
+    tokio::time::timeout(MODEL_TIMEOUT, exchange).await.map_err(|_| unreachable(address, &"timed out"))?
 }
 
 async fn connect(address: &str, pin: &str) -> Result<TlsStream<TcpStream>> {
