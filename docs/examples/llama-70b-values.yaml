@@ -19,7 +19,7 @@ prefill:
   pinRole: true
   extraArgs: [--step-tokens=8192, --max-num-seqs=1024]
   gpuMemoryUtilization: 0.9
-  kvHostSize: 249000MiB  # the chart derives the memory limit from it
+  kvHostSize: 124500MiB  # the chart derives the memory limit from it
   dataConnections: 10
   resources: {requests: {cpu: 18}}
   tolerations: [{key: nvidia.com/gpu, operator: Exists}]
@@ -33,7 +33,7 @@ decode:
   pinRole: true
   extraArgs: [--step-tokens=8192, --max-num-seqs=1024]
   gpuMemoryUtilization: 0.9
-  kvHostSize: 249000MiB  # the chart derives the memory limit from it
+  kvHostSize: 124500MiB  # the chart derives the memory limit from it
   dataConnections: 10
   resources: {requests: {cpu: 18}}
   tolerations: [{key: nvidia.com/gpu, operator: Exists}]

@@ -52,7 +52,8 @@ def example() -> None:
         expect(pool["strategy"]["rollingUpdate"], {"maxSurge": 0, "maxUnavailable": 1})
         expect(pod["tolerations"][0], {"key": "nvidia.com/gpu", "operator": "Exists"})
         host_mib = int(flags(node, "--kv-host-size")[0].removeprefix("--kv-host-size=").removesuffix("MiB"))
-        check(host_mib < int(node["resources"]["limits"]["memory"].removesuffix("Gi")) * 1024 < 1.2 * host_mib, node)
+        limit_mib = int(node["resources"]["limits"]["memory"].removesuffix("Gi")) * 1024
+        check(host_mib < limit_mib < host_mib + 32 * 1024, node)
         [token] = [each for each in node["env"] if each["name"] == "HF_TOKEN"]
         expect(token["valueFrom"]["secretKeyRef"]["name"], "hf-token")
     expect(specs["StatefulSet/coordinator"]["replicas"], 3)

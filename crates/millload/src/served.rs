@@ -22,6 +22,8 @@ pub struct Served {
     pub all: Tally,
     /// Shortest first, without empty groups.
     pub by_prompt_length: Vec<Tally>,
+    #[serde(skip)]
+    has_slo: bool,
 }
 
 /// What became of some requests.
@@ -72,7 +74,7 @@ impl Served {
         for request in counted {
             groups.entry(request.prompt_tokens.next_power_of_two().max(least)).or_default().push(request);
         }
-        Self { all, by_prompt_length: groups.values().map(|group| Tally::new(group)).collect() }
+        Self { all, by_prompt_length: groups.values().map(|group| Tally::new(group)).collect(), has_slo: about.has_slo() }
     }
 
     /// The totals, in a sentence.
@@ -80,7 +82,8 @@ impl Served {
     pub fn headline(&self) -> String {
         let Tally { requests, refused, prompt_tokens_served, prompt_tokens_within_slo, .. } = self.all;
         let [served, within] = [prompt_tokens_served, prompt_tokens_within_slo].map(percent);
-        format!("{refused} of {requests} requests refused; {served} of prompt tokens served, {within} within the SLO")
+        let within = if self.has_slo { format!(", {within} within the SLO") } else { String::new() };
+        format!("{refused} of {requests} requests refused; {served} of prompt tokens served{within}")
     }
 
     /// A row for each group of lengths.
@@ -91,7 +94,8 @@ impl Served {
                 (min, max) => format!("{min} to {max}"),
             };
             let counts = [group.requests, group.refused, group.completed].map(|count| count.to_string());
-            [lengths].into_iter().chain(counts).chain([group.attainment, group.prompt_tokens_served].map(percent)).collect()
+            let attainment = if self.has_slo { group.attainment } else { f64::NAN };
+            [lengths].into_iter().chain(counts).chain([attainment, group.prompt_tokens_served].map(percent)).collect()
         };
         self.by_prompt_length.iter().map(row).collect()
     }
@@ -167,6 +171,6 @@ mod tests {
             rows,
             ["32|4|0|4|100.0 %|100.0 %", "64|1|0|1|0.0 %|100.0 %", "208|1|0|0|0.0 %|0.0 %", "600 to 1000|2|2|0|0.0 %|0.0 %"]
         );
-        assert_eq!(Served::new(&about, &plan, &[]), Served::default());
+        assert_eq!(Served::new(&about, &plan, &[]), Served { has_slo: true, ..Served::default() });
     }
 }

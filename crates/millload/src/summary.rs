@@ -213,6 +213,11 @@ pub fn good(record: &Record, slo: &Slo) -> bool {
 }
 
 impl About {
+    /// Without an SLO, a report says nothing about meeting one.
+    pub(crate) fn has_slo(&self) -> bool {
+        self.classes.iter().map(|class| class.slo).chain([self.slo]).any(|slo| slo != Slo::default())
+    }
+
     /// The [`url`](Self::url) of a run in the simulator.
     pub const SIMULATED: &str = "simulated";
 

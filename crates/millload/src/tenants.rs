@@ -149,7 +149,7 @@ impl Tenant {
             ttft_p99_ms: quantile(completed().filter_map(|record| record.ttft_ms()), 0.99),
             tpot_p50_ms: quantile(completed().filter_map(|record| record.tpot_ms()), 0.5),
             hit_rate: ratio(cached_tokens, prompt_tokens),
-            slo_attainment: ratio(met as u64, counted.len() as u64),
+            slo_attainment: ratio(met as u64, counted.len() as u64).filter(|_| about.has_slo()),
         }
     }
 }

@@ -58,7 +58,8 @@ impl Engine {
         let head = self.head.as_ref().zip(setup.drafts.as_ref());
         let head_us =
             head.map_or(0.0, |(head, drafts)| head.step_us(device, &work, &drafts.answer(&step.rows, &mut output, vocab_size)));
-        let takes_us = ((self.shape.step_us(device, &work) + head_us) as u64).max(self.stages);
+        let takes_us = (self.shape.step_us(device, &work) + head_us) * setup.step_time_factor;
+        let takes_us = (takes_us as u64).max(self.stages);
         let takes_us = takes_us.max(self.cache.as_mut().map_or(0, |cache| cache.stream(&step.rows)));
         let uploaded = self.cache.as_mut().map_or(now, |cache| cache.load(now, &step.rows));
         let (begins, stage_us) = (uploaded.max(self.first_free), takes_us / self.stages);

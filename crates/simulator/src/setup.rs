@@ -115,6 +115,8 @@ pub struct Setup {
     pub index_share: Option<u32>,
     /// At which a node reads each of the two, and at which it writes.
     pub storage_bytes_per_s: f64,
+    /// Steps take so many times what the timing model says.
+    pub step_time_factor: f64,
     /// Of a node's network interface, in each direction.
     pub link_bytes_per_s: f64,
     /// In place of that rate, a node has what its default data connections carry on a host with enough cores.
@@ -155,6 +157,7 @@ impl Setup {
             write_delay_us: None,
             index_share: None,
             storage_bytes_per_s: 5e9,
+            step_time_factor: 1.0,
             link_bytes_per_s: 12.5e9,
             has_default_connections: false,
             zones: crate::Zones::default(),

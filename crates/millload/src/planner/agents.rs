@@ -3,7 +3,6 @@
 //! An agent is a user of a closed loop, who has one session open at all times. `load` makes a run's plan from the trace, `trial` runs
 //! and judges it, `estimate` says where a search starts, and `search` chooses the runs.
 
-mod bracket;
 mod commands;
 mod estimate;
 mod load;
@@ -22,7 +21,7 @@ use millrace_simulator::Setup;
 
 use self::estimate::Estimate;
 use self::load::Load;
-use self::report::Report;
+use self::report::Findings;
 use self::search::{Candidate, Question};
 use self::trial::Runner;
 use super::idle::IdleCheck;
@@ -129,11 +128,9 @@ pub fn main(args: &SizeArgs, goal: Goal, plan: &Plan, base: &Setup) -> Result<Ve
     let (findings, absent) = question.answer()?;
     // `simulate` cannot change the users of a plan.
     let shared_flags = if is_plan(workload)? { None } else { commands::shared_flags(!base.other_devices.is_empty()) };
-    let mut report = Report::new(&question, &findings, &absent, shared_flags);
-    report.warnings.extend(question.limits(findings.first())?);
-    report.files().save(&args.out)?;
-    println!("{}\nwritten {}", report.text(), args.out.join("size.html").display());
-    Ok(if findings.is_empty() { Verdict::Fails } else { Verdict::Holds })
+    let range = findings.first().map(|best| question.range(best)).transpose()?.flatten();
+    let limits = question.limits(findings.first())?;
+    Findings { question: &question, findings: &findings, absent: &absent, shared_flags }.report(range, limits).publish(&args.out)
 }
 
 /// One for each mode, parallel size and step that the flags allow. Both pools have the same parallel size.

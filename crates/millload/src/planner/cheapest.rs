@@ -6,6 +6,7 @@ use anyhow::Result;
 use millrace_simulator::Pool;
 use millrace_types::limits::NODES_MAX;
 
+use super::bracket::Bracket;
 use super::layouts::{Family, Mode, Search, Trial};
 
 /// Before more splits than this are run, one layout that contains them all is tried.
@@ -93,20 +94,8 @@ impl<'a> Cheapest<'a> {
     fn fewest(&mut self, split: impl Fn(u32) -> Split) -> Result<()> {
         let most = self.most(&split);
         let has_rival = self.price_max.is_finite() || self.best.is_some();
-        let (mut failed, mut passed) = (0, most + 1);
-        while failed + 1 < passed {
-            let nodes = match passed > most {
-                true if has_rival => most,
-                true => (2 * failed).clamp(1, most),
-                false => (failed + passed) / 2,
-            };
-            if self.passes(split(nodes))? {
-                passed = nodes;
-            } else {
-                failed = nodes;
-            }
-        }
-        Ok(())
+        let first = if has_rival { most.into() } else { 1 };
+        Bracket { range: 1..=most.into(), first, stride: 2.0, resolution: 1.0 }.search(|nodes| self.passes(split(nodes as u32)))
     }
 
     /// Shrinks each pool of a layout that passes, and then looks for another that costs less.

@@ -16,6 +16,7 @@ use millrace_control::route::policy::Policy;
 use millrace_options::StepFlags;
 use millrace_simulator::{Pool, Setup, Simulator};
 
+use super::bracket::{Bracket, memory_bracket};
 use super::prices::{Cost, Prices};
 use super::progress::{Progress, Runs};
 use super::replay::Replay;
@@ -28,6 +29,10 @@ const RATE_RESOLUTION: f64 = 1.02;
 const RATE_FIRST: f64 = 4.0;
 const RATE_MIN: f64 = 1.0 / 256.0;
 const RATE_MAX: f64 = 1024.0;
+/// It counts rates in this unit.
+const RATE_UNIT: f64 = 1e-9;
+/// Host memory is of no use if the hit rate is within this of what it is without it.
+const HIT_RATE_LOSS_MAX: f64 = 0.002;
 
 /// How the two phases are divided between nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum, serde::Serialize)]
@@ -51,6 +56,8 @@ pub struct Family {
     pub decode: Pool,
     /// The flags that gave the pools their token budget.
     pub step: StepFlags,
+    /// The host memory of each node, if the search has lowered it.
+    pub host_bytes: Option<u64>,
 }
 
 /// One simulated run.
@@ -133,6 +140,7 @@ impl Family {
     pub fn setup(&self, base: &Setup) -> Setup {
         let mut setup = base.clone();
         setup.size_steps(self.step);
+        setup.host_bytes = self.host_bytes.or(base.host_bytes);
         (setup.prefill, setup.decode, setup.pins_roles) = (self.prefill, self.decode, self.mode != Mode::Elastic);
         setup.policy = if self.mode == Mode::Disaggregated { Policy::Split } else { Policy::Auto };
         setup
@@ -263,25 +271,56 @@ impl Search<'_> {
     pub fn fastest(&self, layouts: &[Family], hint: Option<f64>, merit_needed: f64) -> Result<Option<Trial>> {
         let mut best: Option<Trial> = None;
         for layout in layouts {
-            let speed = |rate: f64| rate * f64::from(layout.devices()) / self.rate();
-            let (mut passed, mut failed, mut stride) = (None::<f64>, None::<f64>, if hint.is_some() { 1.04 } else { 2.0 });
+            let speed_unit = RATE_UNIT * f64::from(layout.devices()) / self.rate();
+            let units = |speed: f64| (speed / speed_unit).round() as u64;
             let needed = Some(merit_needed * self.price(layout)).filter(|speed| *speed > 0.0);
-            let to_beat = best.as_ref().map(|best| best.speed * RATE_RESOLUTION).or(needed);
-            let mut next = to_beat.or(hint).unwrap_or(speed(RATE_FIRST));
-            while (speed(RATE_MIN)..=speed(RATE_MAX)).contains(&next) {
-                match self.run(*layout, next)? {
-                    trial if trial.summary.is_some() => (passed, best) = (Some(next), Some(trial)),
-                    _ => failed = Some(next),
+            let to_beat = best.as_ref().map(|best| best.speed * RATE_RESOLUTION).or(needed).map(units);
+            let [min, first, max] = [RATE_MIN, RATE_FIRST, RATE_MAX].map(|rate| (rate / RATE_UNIT) as u64);
+
+            let bracket = Bracket {
+                range: to_beat.unwrap_or(min).max(min)..=max,
+                first: to_beat.or(hint.map(units)).unwrap_or(first),
+                stride: if hint.is_some() { 1.04 } else { 2.0 },
+                resolution: RATE_RESOLUTION * 1.01,
+            };
+            bracket.search(|rate| {
+                let trial = self.run(*layout, rate as f64 * speed_unit)?;
+                let fails = trial.summary.is_none();
+                if !fails {
+                    best = Some(trial);
                 }
-                next = match (passed, failed) {
-                    (Some(passed), Some(failed)) if failed / passed > RATE_RESOLUTION * 1.01 => (passed * failed).sqrt(),
-                    (Some(passed), None) => passed * stride,
-                    (None, Some(failed)) if to_beat.is_none() => failed / stride,
-                    _ => break,
-                };
-                stride = f64::min(stride * stride, 2.0);
-            }
+                Ok(fails)
+            })?;
         }
+        Ok(best)
+    }
+
+    /// The same layout with the least host memory that keeps its hit rate and its SLO, unless the flags state the memory.
+    pub fn with_useful_host_memory(&self, own: &Trial) -> Result<Trial> {
+        let setup = own.layout.setup(self.base);
+        let mut best = own.clone();
+        // With offloading, the default is what holds the longest context.
+        if setup.host_bytes.is_some() || setup.kv_offload {
+            return Ok(best);
+        }
+
+        // One size goes to both pools, and a node never has less than a copy of its GPUs' pool.
+        let (mut least, mut most) = (u64::MAX, u64::MAX);
+        for pool in [setup.prefill, setup.decode].iter().filter(|pool| pool.replicas > 0) {
+            let bytes = setup.pool_bytes(pool)?;
+            (least, most) = (least.min(bytes.device), most.min(bytes.host - 1));
+        }
+
+        let hit_rate = |trial: &Trial| trial.summary.as_ref().map(|summary| summary.reuse.as_ref().map_or(0.0, |own| own.measured));
+        let quiet = Search { shows_progress: false, ..*self };
+        memory_bracket(least, most, least).search(|bytes| {
+            let trial = quiet.run(Family { host_bytes: Some(bytes), ..own.layout }, own.speed)?;
+            let is_enough = hit_rate(&trial).zip(hit_rate(own)).is_some_and(|(less, full)| less >= full - HIT_RATE_LOSS_MAX);
+            if is_enough {
+                best = trial;
+            }
+            Ok(is_enough)
+        })?;
         Ok(best)
     }
 }

@@ -1,6 +1,7 @@
 //! `millload simulate`, `size` and `timing`. They run cluster code, so they belong to the program and not to the library.
 
 mod agents;
+mod bracket;
 mod breakpoints;
 mod caveats;
 mod cheapest;
@@ -20,6 +21,7 @@ mod progress;
 mod pruning;
 mod recommendation;
 mod replay;
+mod report;
 mod simulate;
 mod size;
 mod tenants;

@@ -1,11 +1,10 @@
-//! What the reports of both kinds of sizing share: their files, tables and wording.
+//! What the reports of both kinds of sizing share: tables and wording.
 
 use std::fmt::Write;
-use std::path::Path;
 
-use anyhow::{Context, Result};
 use millload::plan::Slo;
-use millload::report::svg::{WIDTH, escape};
+use millload::report::html::table;
+use millload::report::svg::bar;
 use millrace_files::escape::terminal;
 use millrace_files::units::duration;
 use millrace_simulator::{Pool, Setup};
@@ -16,34 +15,6 @@ use super::pruning::Absent;
 
 /// The width of the terminal's report. Only a command is longer, so that it can be copied.
 const COLUMNS: usize = 100;
-
-/// The names that [`Files::save`] writes.
-pub const FILES: [&str; 3] = ["values.yaml", "size.html", "size.json"];
-
-/// The contents of the output folder.
-pub struct Files {
-    /// `None` if no layout was found.
-    pub values: Option<String>,
-    pub page: String,
-    pub json: Value,
-}
-
-impl Files {
-    pub fn save(&self, dir: &Path) -> Result<()> {
-        let write = || -> std::io::Result<()> {
-            std::fs::create_dir_all(dir)?;
-            match &self.values {
-                Some(values) => std::fs::write(dir.join("values.yaml"), values)?,
-                // Those of an earlier search would look like this one's.
-                None if dir.join("size.json").exists() => _ = std::fs::remove_file(dir.join("values.yaml")),
-                None => {}
-            }
-            std::fs::write(dir.join("size.html"), &self.page)?;
-            std::fs::write(dir.join("size.json"), format!("{:#}\n", self.json))
-        };
-        write().with_context(|| dir.display().to_string())
-    }
-}
 
 pub fn gib(bytes: u64) -> String {
     format!("{:.0} GiB", bytes as f64 / f64::from(1 << 30))
@@ -128,30 +99,16 @@ pub fn left_out<'a>(base: &Setup, found: &[Family], absent: impl IntoIterator<It
 
 /// A card with a table. The first row has the columns' titles.
 pub fn html_table(title: &str, rows: &[Vec<String>]) -> String {
-    let mut out = format!("<div class=\"card wide\"><h2>{}</h2><table>", escape(title));
-    for (at, row) in rows.iter().enumerate() {
-        let tag = if at == 0 { "th" } else { "td" };
-        out.push_str("<tr>");
-        for cell in row {
-            let _ = write!(out, "<{tag}>{}</{tag}>", escape(cell));
-        }
-        out.push_str("</tr>");
-    }
-    out + "</table></div>"
+    let mut out = String::new();
+    table(&mut out, title, &Vec::from_iter(rows[0].iter().map(String::as_str)), &rows[1..]);
+    out
 }
 
-/// A bar for each layout, below its name. Each entry has a name, a value and that value as text. The first is the answer.
+/// A bar for each layout. Each entry has a name, a value and that value as text. The first is the answer.
 pub fn cost_bars(entries: &[(String, f64, String)]) -> String {
-    const ROW: usize = 42;
-    const LENGTH_MAX: f64 = WIDTH - 130.0;
-
     let most = entries.iter().map(|(_, value, _)| *value).fold(1e-9, f64::max);
-    let mut out = format!(r#"<svg viewBox="0 0 {WIDTH} {}" role="img">"#, ROW * entries.len());
-    for (at, (name, value, shown)) in entries.iter().enumerate() {
-        let (y, length, fill) = (ROW * at, value / most * LENGTH_MAX, if at == 0 { "fill0" } else { "fill7" });
-        let _ = write!(out, r#"<text y="{}">{}</text>"#, y + 12, escape(name));
-        let _ = write!(out, r#"<rect class="{fill}" y="{}" width="{length:.1}" height="18" rx="2"/>"#, y + 17);
-        let _ = write!(out, r#"<text x="{:.1}" y="{}">{}</text>"#, length + 6.0, y + 30, escape(shown));
-    }
-    out + "</svg>"
+    let row = |(at, (name, value, shown)): (usize, &(String, f64, String))| {
+        bar(name, shown, [(if at == 0 { 0 } else { 7 }, value / most)])
+    };
+    entries.iter().enumerate().map(row).collect()
 }

@@ -1,12 +1,8 @@
-//! What sizing for a request rate found, as a table, a page with a plot, JSON and Helm values.
-
-use std::fmt::Write;
+//! What sizing for a request rate puts into the report.
 
 use millload::plan::Slo;
-use millload::report::html::{card, document_head};
-use millload::report::svg::escape;
+use millload::report::html::card;
 use millload::report::text::{ms, percent};
-use millrace_files::escape::terminal;
 use millrace_files::units::duration;
 use millrace_simulator::Pool;
 use serde_json::{Value, json};
@@ -14,13 +10,14 @@ use serde_json::{Value, json};
 use super::control_plane::Demand;
 use super::flags::NodeArgs;
 use super::helm::Values;
-use super::layouts::{Family, Search, Trial, describe_devices, describe_gpus, describe_pool, describe_ranks, device_credits};
+use super::layouts::{Family, Search, Trial, describe_devices, describe_gpus, describe_pool, describe_ranks};
 use super::length::Settled;
 use super::output::{
-    Files, best_by_gpu, cost_bars, describe_slo, gib, html_table, layout_names, left_out, paragraph, pool_json, text_table,
+    best_by_gpu, cost_bars, describe_slo, gib, html_table, layout_names, left_out, paragraph, pool_json, text_table,
 };
 use super::prices::money;
 use super::pruning::Absent;
+use super::report::{Found, Range, Report};
 
 const HEAD: [&str; 12] = [
     "mode",
@@ -48,7 +45,6 @@ pub struct Recommendation<'a> {
     absent: Vec<(Family, Absent)>,
     /// The winner over twice the requests.
     doubled: Option<&'a Trial>,
-    warnings: Vec<String>,
 }
 
 fn p90(trial: &Trial, time: &str) -> f64 {
@@ -57,13 +53,13 @@ fn p90(trial: &Trial, time: &str) -> f64 {
 }
 
 impl<'a> Recommendation<'a> {
-    pub fn new(search: &'a Search<'a>, nodes: &'a NodeArgs, settled: &'a Settled, warnings: Vec<String>) -> Self {
+    pub fn new(search: &'a Search<'a>, nodes: &'a NodeArgs, settled: &'a Settled) -> Self {
         let absent = settled.found.iter().filter_map(|(family, trial)| Some((*family, trial.clone().err()?))).collect();
         let trials = settled.found.iter().filter_map(|(_, trial)| trial.clone().ok()).collect();
-        Self { search, nodes, trials, absent, doubled: settled.doubled.as_ref(), warnings }
+        Self { search, nodes, trials, absent, doubled: settled.doubled.as_ref() }
     }
 
-    pub fn best(&self) -> Option<&Trial> {
+    fn best(&self) -> Option<&Trial> {
         self.trials.first()
     }
 
@@ -216,24 +212,41 @@ impl<'a> Recommendation<'a> {
         rows
     }
 
-    pub fn text(&self) -> String {
-        let warnings = self.warnings.iter().map(|warning| format!("warning: {warning}"));
-        let mut parts = vec![
-            paragraph([self.answer()].into_iter().chain(self.costs())),
-            paragraph([self.question()].into_iter().chain(self.best().and_then(|best| self.length_check(best))).chain(warnings)),
-        ];
-        parts.extend(self.best().map(|_| text_table(&self.short_table())));
-        parts.push(paragraph(self.without_layout()));
-
-        if let Some(best) = self.best() {
-            let commands = self.search.tenants.commands();
-            parts.extend(self.tenant_table(best).map(|rows| text_table(&rows) + &paragraph(commands)));
-            parts.push(best.served.text());
-            let control_plane = self.values(best).control_plane().to_string();
-            parts.push(paragraph(self.host_memory(best).lines().map(String::from).chain([control_plane])));
+    pub fn report(&self, range: Option<Range>, warnings: Vec<String>) -> Report<'_> {
+        Report {
+            base: self.search.base,
+            title: "Simulated sizing",
+            question: self.question(),
+            answer: self.answer(),
+            warnings,
+            left_out: self.without_layout(),
+            found: self.best().map(|best| self.found(best, range)),
+            json: self.json(),
         }
-        parts.retain(|part| !part.is_empty());
-        parts.join("\n")
+    }
+
+    fn found<'t>(&'t self, best: &'t Trial, range: Option<Range>) -> Found<'t> {
+        let (tenants, commands, host_memory) = (self.tenant_table(best), self.search.tenants.commands(), self.host_memory(best));
+        let mut sections = Vec::from_iter(tenants.iter().map(|rows| text_table(rows) + &paragraph(commands.clone())));
+        sections.extend([best.served.text(), paragraph(host_memory.lines().map(String::from))]);
+
+        let mut cards = String::new();
+        self.chart(&mut cards);
+        card(&mut cards, "Host memory", &host_memory, "");
+        cards.extend(tenants.map(|rows| html_table("Tenants", &rows)));
+        cards.push_str(&best.served.html());
+
+        Found {
+            range,
+            costs: self.costs(),
+            details: self.length_check(best).into_iter().collect(),
+            short_table: self.short_table(),
+            table: self.table(),
+            sections,
+            cards,
+            values: self.values(best),
+            commands,
+        }
     }
 
     /// A card with a bar for each layout: what it costs, or without prices the GPUs that it needs.
@@ -255,33 +268,6 @@ impl<'a> Recommendation<'a> {
             (name, value(trial), format!("{shown} {unit}"))
         };
         card(out, title, "Simulated. Shorter is better.", &cost_bars(&Vec::from_iter(self.shown().map(bar))));
-    }
-
-    fn page(&self) -> String {
-        let mut out = document_head("Simulated sizing");
-        let _ = write!(out, "<h1>Simulated sizing</h1><p>{}</p>", escape(&self.question()));
-        let class = if self.best().is_some() { "" } else { "bad" };
-        let _ = write!(out, "<div class=\"verdict {class}\">{}</div>", escape(&self.answer()));
-        self.costs().iter().for_each(|line| _ = write!(out, "<p>{}</p>", escape(line)));
-        self.warnings.iter().for_each(|warning| _ = write!(out, "<p><b>Warning:</b> {}</p>", escape(warning)));
-        self.best().and_then(|best| self.length_check(best)).iter().for_each(|line| _ = write!(out, "<p>{}</p>", escape(line)));
-        out.push_str("<div class=\"grid\">");
-        if let Some(best) = self.best() {
-            self.chart(&mut out);
-            card(&mut out, "Helm values", "Also in values.yaml.", &format!("<pre>{}</pre>", escape(&self.helm_values(best))));
-            card(&mut out, "Host memory", &self.host_memory(best), "");
-            out.extend(self.tenant_table(best).map(|rows| html_table("Tenants", &rows)));
-            out.push_str(&best.served.html());
-        }
-        let mut rows = self.table();
-        for (number, row) in rows.iter_mut().enumerate() {
-            row.insert(0, if number == 0 { "#".into() } else { number.to_string() });
-        }
-        out.push_str(&html_table("Simulated layouts", &rows));
-        out.push_str("</div>");
-        self.without_layout().iter().for_each(|line| _ = write!(out, "<p>{}</p>", escape(line)));
-        let _ = write!(out, "<p>Timing model: {}</p></main></body></html>", escape(&device_credits(self.search.base)));
-        out
     }
 
     fn json(&self) -> Value {
@@ -310,11 +296,10 @@ impl<'a> Recommendation<'a> {
             let too_slow = if let Absent::TooSlow(cause) = absent { Some(cause) } else { None };
             json!({"mode": family.mode, "prefill": prefill, "decode": decode, "too_slow": too_slow})
         };
-        let Search { base, plan, workload, attainment, .. } = self.search;
+        let Search { plan, workload, attainment, .. } = self.search;
         json!({
-            "millload_size": 1, "simulated": true, "model": base.model.name, "device": base.device.name, "plan": plan.digest,
-            "slo": workload.slo, "attainment": attainment, "requests": plan.requests.len(),
-            "doubled": self.doubled.map(layout), "warnings": self.warnings,
+            "plan": plan.digest, "slo": workload.slo, "attainment": attainment, "requests": plan.requests.len(),
+            "doubled": self.doubled.map(layout),
             "layouts": self.trials.iter().map(layout).collect::<Vec<_>>(),
             "failed": Value::from_iter(failed.into_iter().map(family)), "beaten": Value::from_iter(beaten.into_iter().map(family)),
         })
@@ -328,15 +313,5 @@ impl<'a> Recommendation<'a> {
             per_s * latency_ms / 1e3,
             per_s,
         ))
-    }
-
-    fn helm_values(&self, trial: &Trial) -> String {
-        let values = self.values(trial);
-        let comments = [vec![self.question(), self.answer()], self.search.tenants.commands()].concat();
-        comments.iter().map(|line| format!("# {}\n", terminal(line))).collect::<String>() + &values.to_string()
-    }
-
-    pub fn files(&self) -> Files {
-        Files { values: self.best().map(|best| self.helm_values(best)), page: self.page(), json: self.json() }
     }
 }

@@ -23,8 +23,9 @@ use super::length::{Found, Lengths, settle};
 use super::map_parallel;
 use super::prices::Prices;
 use super::progress::Runs;
-use super::pruning::{Absent, Pruning};
+use super::pruning::{Pruning, Rounds};
 use super::recommendation::Recommendation;
+use super::report::{FILES, Range};
 use super::tenants::TenantArgs;
 use super::workload::WorkloadArgs;
 
@@ -104,7 +105,7 @@ pub struct SizeArgs {
 }
 
 pub fn main(args: &SizeArgs) -> Result<Verdict> {
-    millrace_files::overwrite::check_folder(&args.out, &super::output::FILES, &[&args.workload.file])?;
+    millrace_files::overwrite::check_folder(&args.out, &FILES, &[&args.workload.file])?;
     let plan = args.agents.plan(&args.workload)?;
     let is_for_fewest_gpus = args.devices.is_none() && args.agents.goal(&plan)?.is_none();
     ensure!(
@@ -155,14 +156,16 @@ pub fn main(args: &SizeArgs) -> Result<Verdict> {
         Some(_) => search.fastest(&[winner.layout], Some(winner.speed), 0.0),
     };
     let lengths = Lengths { min: args.requests_min as usize, max: args.requests_max as usize };
-    let settled = settle(&search, &lengths, |search| args.search(search, &families), again)?;
+    let mut settled = settle(&search, &lengths, |search| args.search(search, &families), again)?;
     let search = Search { plan: &settled.plan, ..search };
     let warnings = caveats::warnings(&search, &settled, args.devices.is_some())?;
-    let recommendation = Recommendation::new(&search, &args.nodes, &settled, warnings);
-    recommendation.files().save(&args.out)?;
-    print!("{}", recommendation.text());
-    println!("\nwritten {}", args.out.join("size.html").display());
-    Ok(if recommendation.best().is_some() { Verdict::Holds } else { Verdict::Fails })
+
+    let mut range = None;
+    if let Some((_, Ok(best))) = settled.found.first_mut() {
+        range = Some(args.range(&search, best)?);
+        *best = search.with_useful_host_memory(best)?;
+    }
+    Recommendation::new(&search, &args.nodes, &settled).report(range, warnings).publish(&args.out)
 }
 
 impl SizeArgs {
@@ -178,35 +181,46 @@ impl SizeArgs {
         ensure!(!groups.is_empty(), "no layout of these modes and parallel sizes has exactly {devices} GPUs");
 
         let families = Vec::from_iter(groups.iter().map(|group| group[0]));
-        let mut rounds = self.pruning().rounds(&families, |at| idle.is_tight(&families[at]));
-        // The later rounds together take about as many runs as the first.
-        search.runs.expect(RUNS_PER_FAMILY * families.len().min(2 * rounds[0].len()));
+        let too_slow = families.iter().map(|family| idle.too_slow(family)).collect();
+        let mut rounds = Rounds::new(self.pruning(), families.clone(), |at| idle.is_tight(&families[at]), too_slow);
+        search.runs.expect(RUNS_PER_FAMILY * rounds.expected());
         if self.devices.is_some() {
             // The first rate that is found tells the other searches where to start.
-            let rest = rounds[0].split_off(1);
-            rounds.insert(1, rest);
+            let rest = rounds.rounds[0].split_off(1);
+            rounds.rounds.insert(1, rest);
         }
 
-        let mut found: Vec<(usize, Result<Trial, Absent>)> = Vec::new();
-        for round in rounds {
-            let trials = || found.iter().filter_map(|(_, trial)| trial.as_ref().ok());
-            let merits = Vec::from_iter(trials().map(|trial| (trial.layout, search.merit(trial))));
-            let hint = trials().next().map(|trial| trial.speed);
-            let results = map_parallel(&round, self.jobs, |&at| {
-                if let Some(cause) = idle.too_slow(&families[at]) {
-                    return Ok((at, Err(Absent::TooSlow(cause))));
-                }
-                let merit = self.pruning().merit_needed(&families[at], &merits);
-                let best = match self.devices {
-                    Some(_) => search.fastest(&groups[at], hint, merit)?,
-                    None => Cheapest::find(search, families[at], self.devices_max, self.workload.speed / merit)?,
-                };
-                Ok((at, best.ok_or(Absent::after(merit))))
-            })?;
-            found.extend(results);
+        let mut found: Vec<(usize, Trial)> = Vec::new();
+        let merit = |(_, trial): &(usize, Trial)| (trial.layout, search.merit(trial));
+        rounds.search(&mut found, self.jobs, merit, |at, needed, earlier| {
+            let best = self.best_of(search, &groups[at], earlier.first().map(|(_, trial)| trial.speed), needed)?;
+            Ok(best.map(|trial| (at, trial)))
+        })?;
+
+        // With prices the memory decides the ranks. Otherwise only the winner's matters.
+        if self.prices.is_some() {
+            found = map_parallel(&found, self.jobs, |(at, trial)| Ok((*at, search.with_useful_host_memory(trial)?)))?;
         }
-        found.sort_by_key(|(at, _)| *at);
-        Ok(found.into_iter().map(|(at, best)| (families[at], best)).collect())
+
+        let result = |at| found.iter().find(|(own, _)| *own == at).map(|(_, trial)| trial.clone()).ok_or_else(|| rounds.absent(at));
+        Ok(families.iter().enumerate().map(|(at, family)| (*family, result(at))).collect())
+    }
+
+    /// With `--devices` the fastest of `layouts`, and otherwise the cheapest of their family. `hint` is a speed that is probably near.
+    fn best_of(&self, search: &Search<'_>, layouts: &[Family], hint: Option<f64>, merit_needed: f64) -> Result<Option<Trial>> {
+        match self.devices {
+            Some(_) => search.fastest(layouts, hint, merit_needed),
+            None => Cheapest::find(search, layouts[0], self.devices_max, self.workload.speed / merit_needed),
+        }
+    }
+
+    fn range(&self, search: &Search<'_>, best: &Trial) -> Result<Range> {
+        let unit = if self.devices.is_some() { "requests/s" } else { "GPUs" };
+        let amount = |trial: &Trial| if self.devices.is_some() { search.rate_of(trial) } else { trial.layout.devices().into() };
+        Range::find(search.base, unit, amount(best), |base| {
+            let search = Search { base, shows_progress: false, failed: &Mutex::default(), ..*search };
+            Ok(self.best_of(&search, &[best.layout], Some(best.speed), 0.0)?.as_ref().map(amount))
+        })
     }
 
     pub const fn pruning(&self) -> Pruning {
@@ -278,7 +292,7 @@ impl SizeArgs {
 
         let mut families = Vec::new();
         for (&mode, &decode) in modes.iter().flat_map(|mode| decodes.clone().map(move |pool| (mode, pool))) {
-            let family = Family { mode, prefill: decode, decode, step: self.largest_step() };
+            let family = Family { mode, prefill: decode, decode, step: self.largest_step(), host_bytes: None };
             let paired = prefills.iter().map(|&prefill| Family { prefill, ..family });
             match mode {
                 // On one kind of GPU, nodes that change roles are best alike.

@@ -13,11 +13,11 @@ use super::replay::Options;
 
 #[derive(Args, Clone, Debug, Default, PartialEq)]
 pub struct TenantArgs {
-    /// Send each class of requests as the tenant of its name, as the tenants of a mixed plan are sent
+    /// Send each class of requests as the tenant of its name, as those of a mixed plan are. --tenant-weight and --tenant-slo imply it
     #[arg(long, help_heading = "Tenants")]
     pub class_tenants: bool,
     /// Send the tenants of a mixed plan as one, like a server without API keys
-    #[arg(long, conflicts_with = "class_tenants", help_heading = "Tenants")]
+    #[arg(long, conflicts_with_all = ["class_tenants", "tenant_weight", "tenant_slo"], help_heading = "Tenants")]
     no_tenants: bool,
     /// The weight of such a tenant; may be repeated [default: 1]
     #[arg(long, value_name = "CLASS=WEIGHT", value_parser = weight, help_heading = "Tenants")]
@@ -60,7 +60,8 @@ fn class_names(plan: &Plan) -> impl Iterator<Item = &str> {
 
 impl TenantArgs {
     pub fn has_tenants(&self, plan: &Plan) -> bool {
-        self.class_tenants || plan.header.millload_plan == millload::mix::VERSION && !self.no_tenants
+        let has_settings = !self.tenant_weight.is_empty() || !self.tenant_slo.is_empty();
+        self.class_tenants || has_settings || plan.header.millload_plan == millload::mix::VERSION && !self.no_tenants
     }
 
     pub const fn has_slo(&self) -> bool {
@@ -73,8 +74,6 @@ impl TenantArgs {
             ensure!(class_names(plan).any(|class| class == flex), "--flex: the workload has no class {flex:?}");
         }
         if !self.has_tenants(plan) {
-            let has_settings = !self.tenant_weight.is_empty() || !self.tenant_slo.is_empty();
-            ensure!(!has_settings, "--tenant-weight and --tenant-slo need --class-tenants, or the tenants of a mixed plan");
             return Ok(());
         }
 

@@ -24,7 +24,7 @@ const STYLE: &str = "
 @media(prefers-color-scheme:dark){:root{--ink:#e6ebf0;--soft:#93a0ad;--line:#2c3640;--card:#1a222a;--back:#12181e;--c0:#6ea5f5;--c1:#f0985c;--c2:#5cc596;--c3:#c08ee6;--c4:#4fc3d4;--c5:#e6c34d;--c6:#e58aad;--c7:#4b5866;--bad:#ef7468}}
 *{box-sizing:border-box}body{margin:0;background:var(--back);color:var(--ink);font:15px/1.5 system-ui,sans-serif}
 main{max-width:1380px;margin:0 auto;padding:28px 20px 60px}h1{font-size:24px;margin:0 0 2px}h2{font-size:15px;margin:0 0 8px}
-p{margin:0 0 10px;color:var(--soft)}.grid{display:grid;grid-template-columns:repeat(auto-fit,minmax(min(100%,520px),1fr));gap:16px;margin-top:16px}
+p{margin:0 0 10px;overflow-wrap:anywhere;color:var(--soft)}.grid{display:grid;grid-template-columns:repeat(auto-fit,minmax(min(100%,520px),1fr));gap:16px;margin-top:16px}
 .card{background:var(--card);border:1px solid var(--line);border-radius:10px;padding:14px 16px;min-width:0;overflow-x:auto}.wide{grid-column:1/-1}
 .tiles{display:grid;grid-template-columns:repeat(var(--columns),1fr);gap:12px;margin-top:16px}@media(max-width:700px){.tiles{grid-template-columns:1fr 1fr}.tile:last-child:nth-child(odd){grid-column:1/-1}}
 .tile{background:var(--card);border:1px solid var(--line);border-radius:10px;padding:10px 14px}
@@ -33,10 +33,13 @@ p{margin:0 0 10px;color:var(--soft)}.grid{display:grid;grid-template-columns:rep
 .verdict.simulated{display:block;position:sticky;top:0;z-index:1;padding:8px 14px;border-radius:6px;background:#f5c542;color:#1d2733}
 pre{white-space:pre-wrap;overflow-wrap:anywhere;font-size:13px}
 table{border-collapse:collapse;width:100%;font-variant-numeric:tabular-nums}th,td{padding:4px 8px;text-align:right;border-bottom:1px solid var(--line)}th:first-child,td:first-child{text-align:left}th{color:var(--soft);font-weight:600}
-svg{width:100%;height:auto;display:block}svg text{fill:var(--ink);font:11px system-ui,sans-serif}svg .tick{fill:var(--soft)}svg .mark{fill:var(--bad)}
+@media(max-width:700px){tr:first-child{display:none}tr{display:grid;grid-template-columns:repeat(3,minmax(0,1fr));gap:4px 8px;padding:8px 0;border-bottom:1px solid var(--line)}
+td{padding:0;border:0;text-align:left;overflow-wrap:anywhere}td:first-child{grid-column:1/-1;font-weight:600}td:before{content:attr(data-label);display:block;font-size:12px;font-weight:400;color:var(--soft)}}
+.legend{display:flex;flex-wrap:wrap;gap:0 14px;font-size:12px;color:var(--soft)}.legend i{display:inline-block;width:10px;height:10px;margin-right:4px;border-radius:2px}
+.bar{display:grid;grid-template-columns:1fr auto;gap:0 8px;margin:8px 0;font-size:13px}.bar div{grid-column:1/-1;display:flex;height:20px}
+.plot{display:block;width:calc(100% - 72px);margin-left:58px}svg{overflow:visible}svg text{fill:var(--ink);font:11px system-ui,sans-serif}svg .tick{fill:var(--soft)}svg .mark{fill:var(--bad)}
 svg .grid{stroke:var(--line)}svg .axis{stroke:var(--soft)}svg .limit{stroke:var(--bad);stroke-dasharray:4 3}
-svg polyline{fill:none;stroke-width:1.8}.line0{stroke:var(--c0)}.line1{stroke:var(--c1)}.line2{stroke:var(--c2)}.line3{stroke:var(--c3)}
-.fill0{fill:var(--c0)}.fill1{fill:var(--c1)}.fill2{fill:var(--c2)}.fill3{fill:var(--c3)}.fill4{fill:var(--c4)}.fill5{fill:var(--c5)}.fill6{fill:var(--c6)}.fill7{fill:var(--c7)}circle{opacity:.6}
+svg polyline{fill:none;stroke-width:1.8;vector-effect:non-scaling-stroke}circle{opacity:.6}
 ";
 
 /// The page.
@@ -137,8 +140,10 @@ fn tiles(out: &mut String, summary: &Summary, transfers: Option<&Transfers>) {
     }
     tiles.push((format!("{:.1}", summary.output_tokens_per_s), "output tokens/s".into()));
     tiles.push((format!("{:.2}", summary.requests_per_s), "completed requests/s".into()));
-    let (good, n) = summary.attained();
-    tiles.push((percent(good as f64 / n as f64), "of requests met their SLO".into()));
+    if summary.about.has_slo() {
+        let (good, n) = summary.attained();
+        tiles.push((percent(good as f64 / n as f64), "of requests met their SLO".into()));
+    }
     if let Some(reuse) = &summary.reuse {
         tiles.push((percent(reuse.measured), format!("cache hit rate; {} possible", percent(reuse.infinite))));
     }
@@ -170,7 +175,8 @@ fn scatter(summary: &Summary, records: &[&Record]) -> String {
         points: records.iter().filter(|record| wanted(record)).map(|record| place(&record)).collect(),
         dots: true,
     };
-    let series = vec![of("met the SLO", &is_good), of("missed or failed", &|record| !is_good(record))];
+    let (good, bad) = if summary.about.has_slo() { ("met the SLO", "missed or failed") } else { ("completed", "failed") };
+    let series = vec![of(good, &is_good), of(bad, &|record| !is_good(record))];
     let limits = about.slo.ttft_ms.or(about.classes.first().and_then(|class| class.slo.ttft_ms));
     let limits = limits.map(|limit| (limit, duration(limit))).into_iter().collect();
     Plot { x: "scheduled send time, s", y: "TTFT, ms", scale: Scale::Log, series, marks: marks(summary), limits }.draw()
@@ -241,7 +247,8 @@ fn reuse(summary: &Summary) -> String {
     bars(&["share of prompt tokens"], &rows, "%")
 }
 
-pub(crate) fn table(out: &mut String, title: &str, head: &[&str], rows: &[Vec<String>]) {
+/// A box with a table, or nothing without rows. On a phone each cell shows its column's title.
+pub fn table(out: &mut String, title: &str, head: &[&str], rows: &[Vec<String>]) {
     if rows.is_empty() {
         return;
     }
@@ -251,8 +258,8 @@ pub(crate) fn table(out: &mut String, title: &str, head: &[&str], rows: &[Vec<St
     }
     for row in rows {
         out.push_str("</tr><tr>");
-        for cell in row {
-            let _ = write!(out, "<td>{}</td>", escape(cell));
+        for (title, cell) in head.iter().zip(row) {
+            let _ = write!(out, "<td data-label=\"{}\">{}</td>", escape(title), escape(cell));
         }
     }
     out.push_str("</tr></table></section>");
@@ -267,7 +274,7 @@ fn tables(out: &mut String, summary: &Summary) {
         Some(row)
     });
     table(out, "Latency; a percentile is omitted if fewer than ten samples lie above it", &head, &times.collect::<Vec<_>>());
-    let goodput = summary.goodput.iter().map(|g| {
+    let goodput = summary.goodput.iter().filter(|_| summary.about.has_slo()).map(|g| {
         let limits = [("ttft", g.slo.ttft_ms), ("tpot", g.slo.tpot_ms), ("e2e", g.slo.e2e_ms), ("gap", g.slo.gap_ms)];
         let limits = limits
             .iter()
@@ -294,7 +301,7 @@ fn tables(out: &mut String, summary: &Summary) {
             done,
             f.failed.to_string(),
             f.bad.to_string(),
-            if super::text::has_slo(summary) { format!("{:.2} s", f.recovery_s) } else { "no SLO".into() },
+            if summary.about.has_slo() { format!("{:.2} s", f.recovery_s) } else { "no SLO".into() },
         ]
     });
     table(

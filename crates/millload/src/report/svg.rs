@@ -1,24 +1,19 @@
 //! Plots as SVG text: axes, lines, dots, bars. No library, no script; colours come from the page's style.
+//!
+//! Horizontal positions are percentages and vertical ones pixels, so that text has one size at every width of the page.
 
 use std::fmt::Write;
 
 use millrace_files::units::duration;
 
-/// Width of a plot.
-pub const WIDTH: f64 = 640.0;
 /// Height of a plot.
 pub(crate) const HEIGHT: f64 = 260.0;
 /// Points of a line that are drawn; longer lines are thinned.
 pub(crate) const POINTS_MAX: usize = 2000;
-const LEFT: f64 = 58.0;
-const RIGHT: f64 = 14.0;
 const TOP: f64 = 14.0;
 const BOTTOM: f64 = 40.0;
 /// The colours that a page's style has.
 const COLOURS: usize = 8;
-/// The entries of a row of a legend below a plot, and that row's height.
-const LEGEND_COLUMNS: usize = 3;
-const LEGEND_ROW: f64 = 16.0;
 
 /// How the vertical axis counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -110,7 +105,7 @@ impl Frame {
     }
 
     fn across(&self, x: f64) -> f64 {
-        LEFT + (x - self.x.0) / (self.x.1 - self.x.0) * (WIDTH - LEFT - RIGHT)
+        (x - self.x.0) / (self.x.1 - self.x.0) * 100.0
     }
 
     fn up(&self, y: f64) -> f64 {
@@ -134,166 +129,125 @@ impl Frame {
         }
     }
 
-    fn axes(&self, out: &mut String, plot: &Plot) {
-        let (right, bottom) = (WIDTH - RIGHT, HEIGHT - BOTTOM);
+    /// The beginning of the `svg` element, with the axes.
+    fn axes(&self, plot: &Plot) -> String {
+        let bottom = HEIGHT - BOTTOM;
+        let mut out = format!(r#"<svg class="plot" height="{HEIGHT}" role="img">"#);
         for y in self.y_ticks() {
             let at = self.up(y);
-            let _ = write!(out, r#"<line class="grid" x1="{LEFT}" x2="{right}" y1="{at:.1}" y2="{at:.1}"/>"#);
-            let _ =
-                write!(out, r#"<text class="tick" x="{}" y="{:.1}" text-anchor="end">{}</text>"#, LEFT - 6.0, at + 4.0, label(y));
+            let _ = write!(out, r#"<line class="grid" x2="100%" y1="{at:.1}" y2="{at:.1}"/>"#);
+            let _ = write!(out, r#"<text class="tick" x="-6" y="{:.1}" text-anchor="end">{}</text>"#, at + 4.0, label(y));
         }
-        let step = step(self.x.1 - self.x.0, 7.0);
+
+        let step = step(self.x.1 - self.x.0, 6.0);
         let first = (self.x.0 / step).ceil() as i64;
-        for i in first..first + 12 {
-            let x = i as f64 * step;
-            if x > self.x.1 {
-                break;
-            }
+        for x in (first..first + 12).map(|i| i as f64 * step).take_while(|x| *x <= self.x.1) {
             let at = self.across(x);
-            let _ = write!(out, r#"<line class="grid" x1="{at:.1}" x2="{at:.1}" y1="{bottom}" y2="{}"/>"#, bottom + 4.0);
-            let _ = write!(out, r#"<text class="tick" x="{at:.1}" y="{}" text-anchor="middle">{}</text>"#, bottom + 16.0, label(x));
+            let _ = write!(out, r#"<line class="grid" x1="{at:.1}%" x2="{at:.1}%" y1="{bottom}" y2="{}"/>"#, bottom + 4.0);
+            let _ =
+                write!(out, r#"<text class="tick" x="{at:.1}%" y="{}" text-anchor="middle">{}</text>"#, bottom + 16.0, label(x));
         }
-        let _ = write!(out, r#"<line class="axis" x1="{LEFT}" x2="{right}" y1="{bottom}" y2="{bottom}"/>"#);
-        let (middle, low) = ((LEFT + right) / 2.0, HEIGHT - 6.0);
-        let _ = write!(out, r#"<text class="name" x="{middle}" y="{low}" text-anchor="middle">{}</text>"#, escape(plot.x));
-        let _ = write!(
-            out,
-            r#"<text class="name" transform="translate(13 {}) rotate(-90)" text-anchor="middle">{}</text>"#,
-            (TOP + bottom) / 2.0,
-            escape(plot.y)
-        );
+
+        let _ = write!(out, r#"<line class="axis" x2="100%" y1="{bottom}" y2="{bottom}"/>"#);
+        let _ = write!(out, r#"<text x="50%" y="{}" text-anchor="middle">{}</text>"#, HEIGHT - 6.0, escape(plot.x));
+        let turned = format!("translate(-45 {}) rotate(-90)", (TOP + bottom) / 2.0);
+        let _ = write!(out, r#"<text transform="{turned}" text-anchor="middle">{}</text>"#, escape(plot.y));
+        out
     }
 }
 
 impl Plot<'_> {
-    /// The `svg` element.
+    /// The `svg` element and its legend.
     #[must_use]
     pub fn draw(&self) -> String {
         let frame = Frame::new(self);
-        let mut out = format!(r#"<svg viewBox="0 0 {WIDTH} {HEIGHT}" role="img">"#);
-        frame.axes(&mut out, self);
+        let mut out = frame.axes(self);
         for (y, word) in &self.limits {
             let at = frame.up(*y);
-            let _ = write!(out, r#"<line class="limit" x1="{LEFT}" x2="{}" y1="{at:.1}" y2="{at:.1}"/>"#, WIDTH - RIGHT);
-            let _ = write!(
-                out,
-                r#"<text class="mark" x="{}" y="{:.1}" text-anchor="end">{}</text>"#,
-                WIDTH - RIGHT,
-                at - 4.0,
-                escape(word)
-            );
+            let _ = write!(out, r#"<line class="limit" x2="100%" y1="{at:.1}" y2="{at:.1}"/>"#);
+            let _ = write!(out, r#"<text class="mark" x="100%" y="{:.1}" text-anchor="end">{}</text>"#, at - 4.0, escape(word));
         }
         for (x, word) in &self.marks {
             let at = frame.across(*x);
-            let _ = write!(out, r#"<line class="limit" x1="{at:.1}" x2="{at:.1}" y1="{TOP}" y2="{}"/>"#, HEIGHT - BOTTOM);
-            let _ = write!(out, r#"<text class="mark" x="{:.1}" y="{}">{}</text>"#, at + 4.0, TOP + 10.0, escape(word));
+            let _ = write!(out, r#"<line class="limit" x1="{at:.1}%" x2="{at:.1}%" y1="{TOP}" y2="{}"/>"#, HEIGHT - BOTTOM);
+            let _ = write!(out, r#"<text class="mark" x="{at:.1}%" dx="4" y="{}">{}</text>"#, TOP + 10.0, escape(word));
         }
         for (at, series) in self.series.iter().enumerate() {
-            series.draw(&mut out, &frame, at);
+            series.draw(&mut out, &frame, at % COLOURS);
         }
-        self.legend(&mut out);
-        out + "</svg>"
+        out + "</svg>" + &self.legend()
     }
 
-    /// The `svg` element for curves of a few points, each with a label. `labels` has a list for each series. The legend is below the
-    /// plot, so it can be long. Marks and limits are not drawn.
+    /// The same for curves of a few points, each with a label. `labels` has a list for each series. Marks and limits are not drawn.
     #[must_use]
     pub fn draw_labelled(&self, labels: &[Vec<String>]) -> String {
         let mut frame = Frame::new(self);
         // Room for the labels of the outermost points.
-        frame.x.1 *= 1.05;
+        frame.x.1 *= 1.1;
         frame.y.1 *= 1.05;
-        let height = HEIGHT + LEGEND_ROW * (self.series.len().div_ceil(LEGEND_COLUMNS) as f64 + 0.5);
-        let mut out = format!(r#"<svg viewBox="0 0 {WIDTH} {height}" role="img">"#);
-        frame.axes(&mut out, self);
+
+        let mut out = frame.axes(self);
         for (at, (series, labels)) in self.series.iter().zip(labels).enumerate() {
             let colour = at % COLOURS;
-            series.draw_labelled(&mut out, &frame, colour, labels);
-            let x = LEFT + (at % LEGEND_COLUMNS) as f64 * (WIDTH - LEFT) / LEGEND_COLUMNS as f64;
-            let y = HEIGHT + 4.0 + (at / LEGEND_COLUMNS) as f64 * LEGEND_ROW;
-            let _ = write!(out, r#"<rect class="fill{colour}" x="{x:.1}" y="{y}" width="10" height="10" rx="2"/>"#);
-            let _ = write!(out, r#"<text class="tick" x="{:.1}" y="{}">{}</text>"#, x + 14.0, y + 9.0, escape(&series.name));
+            series.draw(&mut out, &frame, colour);
+            for ((x, y), label) in series.points.iter().zip(labels).filter(|((x, y), _)| x.is_finite() && y.is_finite()) {
+                let (x, y, label) = (frame.across(*x), frame.up(*y), escape(label));
+                let _ = write!(out, r#"<circle fill="var(--c{colour})" cx="{x:.1}%" cy="{y:.1}" r="3"/>"#);
+                let _ = write!(out, r#"<text style="fill:var(--c{colour})" x="{x:.1}%" y="{y:.1}" dx="4" dy="-4">{label}</text>"#);
+            }
         }
-        out + "</svg>"
+        out + "</svg>" + &self.legend()
     }
 
-    fn legend(&self, out: &mut String) {
-        if self.series.len() < 2 {
-            return;
-        }
-        let mut x = LEFT + 8.0;
-        for (at, series) in self.series.iter().enumerate() {
-            let _ = write!(out, r#"<rect class="fill{at}" x="{x}" y="{}" width="10" height="10" rx="2"/>"#, TOP - 6.0);
-            let _ = write!(out, r#"<text class="tick" x="{}" y="{}">{}</text>"#, x + 14.0, TOP + 3.0, escape(&series.name));
-            x += 28.0 + series.name.chars().count() as f64 * 6.6;
-        }
+    fn legend(&self) -> String {
+        if self.series.len() < 2 { String::new() } else { legend(self.series.iter().map(|series| series.name.as_str())) }
     }
 }
 
 impl Series {
-    fn draw_labelled(&self, out: &mut String, frame: &Frame, colour: usize, labels: &[String]) {
-        let mut path = Vec::new();
-        for (&(x, y), label) in self.points.iter().zip(labels) {
-            if !x.is_finite() || !y.is_finite() {
-                continue;
-            }
-            let x = frame.across(x);
-            let y = frame.up(y);
-            path.push(format!("{x:.1},{y:.1}"));
-            let _ = write!(out, r#"<circle class="fill{colour}" cx="{x:.1}" cy="{y:.1}" r="3"/>"#);
-            let _ = write!(
-                out,
-                r#"<text style="fill:var(--c{colour})" x="{:.1}" y="{:.1}">{}</text>"#,
-                x + 4.0,
-                y - 4.0,
-                escape(label)
-            );
-        }
-        let _ = write!(out, r#"<polyline style="stroke:var(--c{colour})" points="{}"/>"#, path.join(" "));
-    }
-
-    fn draw(&self, out: &mut String, frame: &Frame, at: usize) {
+    fn draw(&self, out: &mut String, frame: &Frame, colour: usize) {
         let every = self.points.len().div_ceil(POINTS_MAX).max(1);
         let last = self.points.len().saturating_sub(1);
         let kept = self.points.iter().enumerate().filter(|(i, _)| i % every == 0 || *i == last).map(|(_, point)| point);
         let places = kept.filter(|(x, y)| x.is_finite() && y.is_finite()).map(|(x, y)| (frame.across(*x), frame.up(*y)));
         if self.dots {
             for (x, y) in places {
-                let _ = write!(out, r#"<circle class="fill{at}" cx="{x:.1}" cy="{y:.1}" r="2"/>"#);
+                let _ = write!(out, r#"<circle fill="var(--c{colour})" cx="{x:.2}%" cy="{y:.1}" r="2"/>"#);
             }
             return;
         }
-        let path: Vec<String> = places.map(|(x, y)| format!("{x:.1},{y:.1}")).collect();
-        let _ = write!(out, r#"<polyline class="line{at}" points="{}"/>"#, path.join(" "));
+
+        // The points of a line cannot be percentages, so it has an element of its own that is stretched.
+        let path = Vec::from_iter(places.map(|(x, y)| format!("{x:.2},{y:.1}"))).join(" ");
+        let _ = write!(out, r#"<svg viewBox="0 0 100 {HEIGHT}" preserveAspectRatio="none">"#);
+        let _ = write!(out, r#"<polyline stroke="var(--c{colour})" points="{path}"/></svg>"#);
     }
+}
+
+fn legend<'a>(names: impl Iterator<Item = &'a str>) -> String {
+    let entry = |(at, name)| format!(r#"<span><i style="background:var(--c{})"></i>{}</span>"#, at % COLOURS, escape(name));
+    format!(r#"<div class="legend">{}</div>"#, names.enumerate().map(entry).collect::<String>())
+}
+
+/// A horizontal bar below its name and its `total`. Each part has a colour and its share of the full width.
+pub fn bar(name: &str, total: &str, parts: impl IntoIterator<Item = (usize, f64)>) -> String {
+    let part =
+        |(colour, share): (usize, f64)| format!(r#"<i style="background:var(--c{colour});width:{:.1}%"></i>"#, 100.0 * share);
+    let parts: String = parts.into_iter().map(part).collect();
+    format!(r#"<div class="bar"><span>{}</span><b>{}</b><div>{parts}</div></div>"#, escape(name), escape(total))
 }
 
 /// Horizontal bars made of parts: each bar a name and its parts' lengths, in the order of `parts`.
 #[must_use]
 pub fn bars(parts: &[&str], bars: &[(String, Vec<f64>)], unit: &str) -> String {
-    let height = 34.0 + bars.len() as f64 * 38.0 + 8.0;
     let most = bars.iter().map(|(_, values)| values.iter().map(|v| v.max(0.0)).sum::<f64>()).fold(1e-9, f64::max);
-    let (left, width) = (150.0, WIDTH - 150.0 - 90.0);
-    let mut out = format!(r#"<svg viewBox="0 0 {WIDTH} {height}" role="img">"#);
-    let mut x = 10.0;
-    for (at, part) in parts.iter().enumerate() {
-        let _ = write!(out, r#"<rect class="fill{at}" x="{x}" y="6" width="10" height="10" rx="2"/>"#);
-        let _ = write!(out, r#"<text class="tick" x="{}" y="15">{}</text>"#, x + 14.0, escape(part));
-        x += 30.0 + part.chars().count() as f64 * 6.8;
-    }
-    for (row, (name, values)) in bars.iter().enumerate() {
-        let (y, mut x) = (32.0 + row as f64 * 38.0, left);
-        let _ = write!(out, r#"<text class="name" x="{}" y="{}" text-anchor="end">{}</text>"#, left - 10.0, y + 17.0, escape(name));
-        for (at, value) in values.iter().enumerate() {
-            let length = value.max(0.0) / most * width;
-            let _ = write!(out, r#"<rect class="fill{at}" x="{x:.1}" y="{y}" width="{length:.1}" height="26"/>"#);
-            x += length;
-        }
+    let mut out = legend(parts.iter().copied());
+    for (name, values) in bars {
         let sum: f64 = values.iter().sum();
         let total = if unit == "ms" { duration(sum) } else { format!("{} {unit}", label(sum)) };
-        let _ = write!(out, r#"<text class="tick" x="{:.1}" y="{}">{total}</text>"#, x + 6.0, y + 17.0);
+        out += &bar(name, &total, values.iter().map(|value| value.max(0.0) / most).enumerate());
     }
-    out + "</svg>"
+    out
 }
 
 #[cfg(test)]

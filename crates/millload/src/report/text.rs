@@ -129,19 +129,13 @@ pub(super) fn numbers(all: &[impl ToString]) -> String {
 }
 
 /// What went wrong, by itself or on purpose, and whether the answers were right.
-/// Without one, nothing tells when a cluster has recovered.
-pub(super) fn has_slo(summary: &Summary) -> bool {
-    let about = &summary.about;
-    about.classes.iter().map(|class| class.slo).chain([about.slo]).any(|slo| slo != Default::default())
-}
-
 fn incidents(out: &mut String, summary: &Summary) {
     for (kind, n) in &summary.errors {
         let _ = writeln!(out, "not completed: {:<12} {n}", terminal(kind));
     }
     for f in &summary.faults {
         let what = f.error.as_ref().map_or_else(
-            || match has_slo(summary) {
+            || match summary.about.has_slo() {
                 true => format!("{} failed, {} missed the SLO, recovered after {:.2} s", f.failed, f.bad, f.recovery_s),
                 false => format!("{} failed", f.failed),
             },

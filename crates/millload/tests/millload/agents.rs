@@ -88,7 +88,7 @@ fn prices_also_apply_to_a_request_rate() {
     let words = "trace.jsonl --slo ttft=60s --modes aggregated,disaggregated --requests-max 40";
     assert!(size(&dir, words).1["layouts"][0].get("cost").is_none());
     let (text, found) = size(&dir, &format!("{words} --prices gpu=2,host=0.25/GiB/hour"));
-    assert_eq!([0, 1].map(|at| number(&found["layouts"][at]["cost"]["per_hour"])), [3.0, 6.0], "{text}");
+    assert_eq!([0, 1].map(|at| number(&found["layouts"][at]["cost"]["per_hour"])), [2.5, 5.0], "{text}");
 }
 
 #[test]

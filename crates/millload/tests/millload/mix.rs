@@ -89,7 +89,7 @@ fn the_simulator_keeps_each_tenants_closed_loop_and_reports_each_tenant() {
     std::fs::write(dir.path().join("out/requests.jsonl"), String::from_iter(old_lines)).unwrap();
     reported();
 
-    assert!(run(&dir, 2, "simulate plan --model llama-8b --no-tenants --tenant-weight chat=2").contains("need --class-tenants"));
+    assert!(run(&dir, 2, "simulate plan --model llama-8b --no-tenants --tenant-weight chat=2").contains("cannot be used with"));
     assert!(run(&dir, 2, "size plan --model llama-8b --devices 2").contains("closed loop"));
 }
 

@@ -96,7 +96,7 @@ fn the_recommended_size_meets_the_slo_and_one_node_less_does_not() {
         "{values}"
     );
     assert!([&text, &values].iter().all(|text| text.contains("Simulated")) && found["simulated"] == true);
-    assert!(fs::read_to_string(dir.path().join("sizing/size.html")).unwrap().contains("<svg"));
+    assert!(fs::read_to_string(dir.path().join("sizing/size.html")).unwrap().contains("class=\"bar\""));
 
     assert!(run(&dir, 1, "size trace.jsonl --slo ttft=1ms --devices-max 2").contains("No layout meets the SLO"));
     assert!(!dir.path().join("sizing/values.yaml").exists());

@@ -70,6 +70,21 @@ fn a_winner_without_headroom_has_a_warning_and_its_host_memory_is_explained() {
 }
 
 #[test]
+fn the_answer_has_a_range_and_only_the_host_memory_that_gives_hits() {
+    let dir = with_table((0..10).map(|at| (0.047 * f64::from(at), 2000, 2)));
+    let (text, found) = size(&dir, "t.csv --slo ttft=100ms --requests-min 100");
+    assert_eq!(found["range"], json!({"unit": "GPUs", "faster": 1.0, "slower": 2.0}), "{text}");
+    assert!(text.contains("Range: 1 to 2 GPUs") && text.contains("and 0 GiB of further"), "{text}");
+
+    // Each prompt returns after 32,768 other tokens, and the GPU's pool holds 25,600.
+    let row = |at: u32| json!({"timestamp": 500 * at, "input_length": 4096, "output_length": 2, "hash_ids": Vec::from_iter((0..8).map(|block| at % 9 * 8 + block))});
+    fs::write(dir.path().join("hits.jsonl"), (0..27).map(|at| format!("{}\n", row(at))).collect::<String>()).unwrap();
+    let (text, with_hits) = size(&dir, "hits.jsonl --slo ttft=1s --modes aggregated");
+    let host_bytes = |found: &Value| found["layouts"][0]["kv_host_bytes"]["decode"].as_u64().unwrap();
+    assert!(host_bytes(&with_hits) as f64 > 1.4 * host_bytes(&found) as f64, "{text}");
+}
+
+#[test]
 fn drafts_are_accepted_at_the_given_rate_and_change_no_token() {
     let dir = with_table([(0.0, 100, 600)]);
     let simulate = |flags: &str| {

@@ -1,8 +1,8 @@
-//! What sizing by sessions found, as a table, a page with the curves, JSON and Helm values.
+//! What sizing by sessions puts into the report.
 
 use std::fmt::Write;
 
-use millload::report::html::{card, document_head};
+use millload::report::html::card;
 use millload::report::svg::{Plot, Scale, Series, escape};
 use millload::report::text::percent;
 use millload::sessions::{Sessions, Steady};
@@ -16,12 +16,13 @@ use super::{Goal, commands};
 use crate::planner::caveats;
 use crate::planner::control_plane::Demand;
 use crate::planner::helm::Values;
-use crate::planner::layouts::{Family, describe_devices, describe_gpus, describe_pool, describe_ranks, device_credits};
+use crate::planner::layouts::{Family, describe_devices, describe_gpus, describe_pool, describe_ranks};
 use crate::planner::output::{
-    Files, best_by_gpu, cost_bars, describe_slo, gib, html_table, layout_names, left_out, paragraph, pool_json, text_table,
+    best_by_gpu, cost_bars, describe_slo, gib, html_table, layout_names, left_out, pool_json, text_table,
 };
 use crate::planner::prices::money;
 use crate::planner::pruning::Absent;
+use crate::planner::report::{Found, Range, Report};
 
 const HEAD: [&str; 13] = [
     "#",
@@ -45,15 +46,14 @@ const CURVE_HEAD: [&str; 8] =
 /// The labelled points of a curve are at least this share of its layout's agents apart.
 const LABEL_GAP: f64 = 0.15;
 
-pub struct Report<'a> {
-    question: &'a Question<'a>,
+pub struct Findings<'a> {
+    pub question: &'a Question<'a>,
     /// Best first.
-    findings: &'a [Finding],
+    pub findings: &'a [Finding],
     /// By candidate, the reason if it has no finding.
-    absent: &'a [Absent],
+    pub absent: &'a [Absent],
     /// See [`commands::shared_flags`].
-    shared_flags: Option<String>,
-    pub warnings: Vec<String>,
+    pub shared_flags: Option<String>,
 }
 
 /// The rates of a complete run. Those that it lacks are NaN.
@@ -114,11 +114,25 @@ fn point_labels(finding: &Finding) -> Vec<String> {
     labels
 }
 
-impl<'a> Report<'a> {
-    pub fn new(question: &'a Question<'a>, findings: &'a [Finding], absent: &'a [Absent], shared_flags: Option<String>) -> Self {
-        let runner = question.runner;
+impl Findings<'_> {
+    /// `limits` are further warnings.
+    pub fn report(&self, range: Option<Range>, limits: Vec<String>) -> Report<'_> {
+        Report {
+            base: self.question.runner.base,
+            title: "Simulated sizing by sessions",
+            question: self.asked(),
+            answer: self.answer(),
+            warnings: [self.warnings(), limits].concat(),
+            left_out: self.failures(),
+            found: self.findings.first().map(|best| self.found(best, range)),
+            json: self.json(),
+        }
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        let (question, runner) = (self.question, self.question.runner);
         let mut warnings = runner.load.warnings.clone();
-        if let Some(best) = findings.first() {
+        if let Some(best) = self.findings.first() {
             let attained = best.trial.counts.attainment();
             if question.goal == Goal::Most {
                 warnings.push("this is the cluster's limit, so it barely holds; plan for fewer agents".into());
@@ -134,7 +148,7 @@ impl<'a> Report<'a> {
             }
             warnings.extend(caveats::of_cluster(&best.trial.run.cluster.setup(runner.base)));
         }
-        Self { question, findings, absent, shared_flags, warnings }
+        warnings
     }
 
     fn asked(&self) -> String {
@@ -323,22 +337,28 @@ impl<'a> Report<'a> {
         names.zip(&table).map(row).collect()
     }
 
-    pub fn text(&self) -> String {
-        let best = self.findings.first();
-        let mut about = vec![self.asked()];
-        about.extend(best.iter().flat_map(|best| self.details(best)));
-        about.extend(best.map(|best| self.values(&best.trial).control_plane().to_string()));
-        about.extend(self.warnings.iter().map(|warning| format!("warning: {warning}")));
+    fn found<'t>(&'t self, best: &'t Finding, range: Option<Range>) -> Found<'t> {
+        let curve = Vec::from_iter(self.curve_table(1).iter().map(|row| [&row[2..3], &row[1..2], &row[3..]].concat()));
+        let commands = self.commands(best.trial.run);
 
-        let mut parts = vec![paragraph([self.answer()].into_iter().chain(self.costs())), paragraph(about)];
-        parts.extend(best.map(|_| text_table(&self.short_table())));
-        parts.push(paragraph(self.failures()));
-        if let Some(best) = best {
-            let curve = Vec::from_iter(self.curve_table(1).iter().map(|row| [&row[2..3], &row[1..2], &row[3..]].concat()));
-            parts.extend([text_table(&curve), self.commands(best.trial.run)]);
+        let mut cards = String::new();
+        let note = "Labels are numbers of agents, in brackets if the layout does not hold them. Layouts are numbered as above.";
+        card(&mut cards, "Throughput against the speed that 90 % of the turns reach", note, &self.plot());
+        self.cost_chart(&mut cards);
+        cards += &html_table("Points of the curves", &self.curve_table(usize::MAX));
+        card(&mut cards, "Commands", "", &format!("<pre>{}</pre>", escape(&commands)));
+
+        Found {
+            range,
+            costs: self.costs(),
+            details: self.details(best),
+            short_table: self.short_table(),
+            table: self.table(),
+            sections: vec![text_table(&curve), commands],
+            cards,
+            values: self.values(&best.trial),
+            commands: Vec::new(),
         }
-        parts.retain(|part| !part.is_empty());
-        parts.join("\n")
     }
 
     /// A card with what an agent costs on each layout. It is empty without prices.
@@ -375,47 +395,12 @@ impl<'a> Report<'a> {
         plot.draw_labelled(&labels)
     }
 
-    fn page(&self) -> String {
-        let mut out = document_head("Simulated sizing by sessions");
-        let _ = write!(out, "<h1>Simulated sizing by sessions</h1><p>{}</p>", escape(&self.asked()));
-        let class = if self.findings.is_empty() { "bad" } else { "" };
-        let _ = write!(out, "<div class=\"verdict {class}\">{}</div>", escape(&self.answer()));
-        let details = self.findings.iter().take(1).flat_map(|best| self.details(best));
-        for line in self.costs().into_iter().chain(details).chain(self.failures()) {
-            let _ = write!(out, "<p>{}</p>", escape(&line));
-        }
-        for warning in &self.warnings {
-            let _ = write!(out, "<p><b>Warning:</b> {}</p>", escape(warning));
-        }
-        out.push_str("<div class=\"grid\">");
-        if let Some(best) = self.findings.first() {
-            self.cost_chart(&mut out);
-            let title = "Throughput against the speed that 90 % of the turns reach";
-            let note = "Labels are numbers of agents, in brackets if the layout does not hold them. Layouts are numbered as below.";
-            let _ = write!(out, "<section class=\"card wide\"><h2>{title}</h2><p>{note}</p>{}</section>", self.plot());
-            out += &html_table("Simulated layouts", &self.table());
-            let values = self.helm_values(&best.trial);
-            card(&mut out, "Helm values", "Also in values.yaml.", &format!("<pre>{}</pre>", escape(&values)));
-            let commands = format!("<pre>{}</pre>", escape(&self.commands(best.trial.run)));
-            card(&mut out, "Commands", "", &commands);
-            out += &html_table("Points of the curves", &self.curve_table(usize::MAX));
-        }
-        let credit = escape(&device_credits(self.question.runner.base));
-        let _ = write!(out, "</div><p>Timing model: {credit}</p></main></body></html>");
-        out
-    }
-
     fn values<'t>(&'t self, trial: &'t Trial) -> Values<'t> {
         let runner = self.question.runner;
         let Run { cluster, sessions, .. } = &trial.run;
         let turns_per_s = trial.figures.as_ref().and_then(|figures| figures.steady).map_or(0.0, |steady| steady.turns_per_s);
         let demand = Demand::new(runner.load.trace, f64::from(*sessions), turns_per_s);
         Values::new(&cluster.layout, &cluster.setup(runner.base), &runner.args.nodes).under(demand)
-    }
-
-    fn helm_values(&self, trial: &Trial) -> String {
-        let values = self.values(trial);
-        format!("# {}\n# {}\n{values}", terminal(&self.asked()), self.answer())
     }
 
     fn trial_json(&self, trial: &Trial) -> Value {
@@ -455,16 +440,10 @@ impl<'a> Report<'a> {
             Goal::Exactly(sessions) => json!(sessions),
         };
         json!({
-            "millload_size": 1, "simulated": true, "sessions": sessions, "model": runner.base.model.name,
-            "device": runner.base.device.name, "plan": runner.load.trace.digest, "slo": runner.args.workload.slo,
-            "attainment": runner.args.attainment, "prices": runner.args.prices, "warnings": self.warnings,
+            "sessions": sessions, "plan": runner.load.trace.digest, "slo": runner.args.workload.slo,
+            "attainment": runner.args.attainment, "prices": runner.args.prices,
             "layouts": self.findings.iter().map(|finding| self.finding_json(finding)).collect::<Vec<_>>(),
             "runs": runner.trials().iter().map(|trial| self.trial_json(trial)).collect::<Vec<_>>(),
         })
-    }
-
-    pub fn files(&self) -> Files {
-        let values = self.findings.first().map(|best| self.helm_values(&best.trial));
-        Files { values, page: self.page(), json: self.json() }
     }
 }

@@ -6,20 +6,20 @@ use anyhow::Result;
 use bytesize::GIB;
 use millrace_types::limits::NODES_MAX;
 
-use super::bracket::Bracket;
 use super::estimate::Estimate;
 use super::trial::{Cluster, Run, Runner, Trial};
 use super::{Goal, SESSIONS_MAX};
+use crate::planner::bracket::{Bracket, memory_bracket};
 use crate::planner::layouts::{Family, Mode};
 use crate::planner::length::CHANGE_MAX;
 use crate::planner::prices::Cost;
-use crate::planner::pruning::Absent;
+use crate::planner::pruning::{Absent, Rounds};
+use crate::planner::report::Range;
 use crate::planner::size::RUNS_PER_FAMILY;
 use crate::planner::{limits, map_parallel};
 
-/// Numbers of agents are found to within this factor, and sizes of memory to within the other.
+/// Numbers of agents are found to within this factor.
 const SESSIONS_RESOLUTION: f64 = 1.05;
-const MEMORY_RESOLUTION: f64 = 1.3;
 /// The factor between the estimate of a number of agents or nodes, and the second try.
 const STRIDE: f64 = 1.2;
 /// While the GPUs are counted, nodes have this many times the cache that the estimate asks for, so that memory is no limit.
@@ -147,15 +147,14 @@ impl Question<'_> {
         self.cost(cluster).map_or(cluster.layout.devices().into(), |cost| cost.per_hour)
     }
 
-    /// The indices of the candidates, in the order of their search.
-    fn rounds(&self) -> Vec<Vec<usize>> {
-        let families = Vec::from_iter(self.candidates.iter().map(|candidate| candidate.family));
-        self.runner.args.pruning().rounds(&families, |at| self.candidates[at].is_tight)
+    fn rounds(&self) -> Rounds {
+        let (families, too_slow) = self.candidates.iter().map(|candidate| (candidate.family, candidate.too_slow.clone())).unzip();
+        Rounds::new(self.runner.args.pruning(), families, |at| self.candidates[at].is_tight, too_slow)
     }
 
     /// Prints what arithmetic expects of the candidates that are searched first.
     pub fn show_estimates(&self) -> Result<()> {
-        let first = self.rounds().into_iter().take(1).flatten().map(|at| &self.candidates[at]);
+        let first = self.rounds().rounds.into_iter().take(1).flatten().map(|at| &self.candidates[at]);
         for candidate in first.filter(|candidate| candidate.too_slow.is_none()) {
             let cluster = match self.goal {
                 Goal::Most => self.as_stated(candidate.layout(candidate.replicas_max))?,
@@ -196,9 +195,15 @@ impl Question<'_> {
     /// The clusters that hold their agents, best first, and for each candidate the reason that it would have none.
     pub fn answer(&self) -> Result<(Vec<Finding>, Vec<Absent>)> {
         let mut findings = Vec::new();
-        let mut merits_tried = vec![f64::INFINITY; self.candidates.len()];
+        let mut rounds = self.rounds();
+        self.runner.runs.expect((RUNS_PER_FAMILY + CURVE_POINTS.len()) * rounds.expected());
+        let merit = |Finding { trial: Trial { run, .. }, .. }: &Finding| {
+            (run.cluster.layout, f64::from(run.sessions) / self.price(&run.cluster))
+        };
         loop {
-            self.search_rest(&mut findings, &mut merits_tried)?;
+            // A candidate that could not match the findings is searched again if a longer run has made them worse.
+            rounds.search(&mut findings, self.runner.args.jobs, merit, |at, needed, _| self.search(at, None, needed))?;
+            findings.sort_by_key(|finding| finding.candidate);
             findings = self.with_least_memory(&findings)?;
             self.rank(&mut findings);
             let Some(best) = findings.first().filter(|best| best.shorter.is_none()).cloned() else { break };
@@ -219,35 +224,32 @@ impl Question<'_> {
         });
 
         let with_curve = |finding: &Finding| Ok(Finding { curve: self.curve(finding)?, ..finding.clone() });
-        let absent = |(at, candidate): (usize, &Candidate)| match &candidate.too_slow {
-            Some(cause) => Absent::TooSlow(cause.clone()),
-            None if with_findings.contains(&at) => Absent::Beaten,
-            None => Absent::after(merits_tried[at]),
-        };
-        let absent = self.candidates.iter().enumerate().map(absent);
+        let absent =
+            (0..self.candidates.len()).map(|at| if with_findings.contains(&at) { Absent::Beaten } else { rounds.absent(at) });
         Ok((map_parallel(&findings, self.runner.args.jobs, with_curve)?, absent.collect()))
     }
 
-    /// Searches the candidates that could match the findings. One that could not is searched again if a longer run has made those
-    /// worse. `merits_tried` has the least merit that each was searched for, and 0 once it has had a finding.
-    fn search_rest(&self, findings: &mut Vec<Finding>, merits_tried: &mut [f64]) -> Result<()> {
-        let args = self.runner.args;
-        for round in self.rounds() {
-            let runs = findings.iter().map(|finding| finding.trial.run);
-            let merits = Vec::from_iter(runs.map(|run| (run.cluster.layout, f64::from(run.sessions) / self.price(&run.cluster))));
-            let mut round =
-                Vec::from_iter(round.into_iter().map(|at| (at, args.pruning().merit_needed(&self.candidates[at].family, &merits))));
-            round.retain(|(at, merit)| *merit < merits_tried[*at] && self.candidates[*at].too_slow.is_none());
+    /// `None` if the flags state both the cluster and the agents.
+    pub fn range(&self, best: &Finding) -> Result<Option<Range>> {
+        let candidate = &self.candidates[best.candidate];
+        let own = best.shorter.as_ref().unwrap_or(&best.trial).run;
+        let (unit, amount): (_, fn(Run) -> f64) = match self.goal {
+            Goal::Most => ("agents", |run| run.sessions.into()),
+            Goal::Exactly(_) if candidate.given.is_some() => return Ok(None),
+            Goal::Exactly(_) => ("GPUs", |run| run.cluster.layout.devices().into()),
+        };
 
-            self.runner.runs.expect((RUNS_PER_FAMILY + CURVE_POINTS.len()) * round.len());
-            let found = map_parallel(&round, args.jobs, |(at, merit)| self.search(*at, None, *merit))?;
-            for ((at, merit), finding) in round.into_iter().zip(found) {
-                merits_tried[at] = if finding.is_some() { 0.0 } else { merit };
-                findings.extend(finding);
-            }
-        }
-        findings.sort_by_key(|finding| finding.candidate);
-        Ok(())
+        let range = Range::find(self.runner.base, unit, amount(own), |base| {
+            let mut runner = Runner::new(self.runner.args, base, self.runner.load);
+            runner.label = if base.step_time_factor < 1.0 { "with faster steps: " } else { "with slower steps: " };
+            let question = Question { runner: &runner, candidates: Vec::new(), ..*self };
+            let found = match self.goal {
+                Goal::Most => question.most_sessions(candidate, Some(own), 0.0)?,
+                Goal::Exactly(sessions) => question.fewest_nodes(candidate, sessions, Some(own), 0.0)?,
+            };
+            Ok(found.map(|trial| amount(trial.run)))
+        })?;
+        Ok(Some(range))
     }
 
     /// Repeats the best finding on a longer run. If that does not hold, searches its candidate again at that length.
@@ -280,13 +282,13 @@ impl Question<'_> {
         findings.sort_by(|a, b| key(a).partial_cmp(&key(b)).unwrap_or(std::cmp::Ordering::Equal));
     }
 
-    /// Searches a candidate from its estimate, or from a run that has failed and at that run's length. It leaves out the
+    /// Searches a candidate from its estimate, or from a run that is `near` and at that run's length. It leaves out the
     /// clusters that would hold fewer than `merit_needed` agents for each unit of their price.
-    fn search(&self, at: usize, failed: Option<Run>, merit_needed: f64) -> Result<Option<Finding>> {
+    fn search(&self, at: usize, near: Option<Run>, merit_needed: f64) -> Result<Option<Finding>> {
         let candidate = &self.candidates[at];
         let best = match self.goal {
-            Goal::Most => self.most_sessions(candidate, failed, merit_needed)?,
-            Goal::Exactly(sessions) => self.fewest_nodes(candidate, sessions, failed, merit_needed)?,
+            Goal::Most => self.most_sessions(candidate, near, merit_needed)?,
+            Goal::Exactly(sessions) => self.fewest_nodes(candidate, sessions, near, merit_needed)?,
         };
         Ok(best.map(|trial| Finding::new(at, trial, !self.searches_host() && !self.searches_disk())))
     }
@@ -320,15 +322,15 @@ impl Question<'_> {
         candidate.estimate.sessions_in(cache_bytes).min(nodes * candidate.estimate.sessions_per_node)
     }
 
-    fn most_sessions(&self, candidate: &Candidate, failed: Option<Run>, merit_needed: f64) -> Result<Option<Trial>> {
+    fn most_sessions(&self, candidate: &Candidate, near: Option<Run>, merit_needed: f64) -> Result<Option<Trial>> {
         let cluster = self.as_stated(candidate.layout(candidate.replicas_max))?;
         let bracket = Bracket {
             range: ((merit_needed * self.price(&cluster)).ceil() as u64).max(1)..=SESSIONS_MAX.into(),
-            first: failed.map_or(self.expected_sessions(candidate, &cluster) as u64, |run| run.sessions.into()),
-            stride: if failed.is_some() { SESSIONS_RESOLUTION } else { STRIDE },
+            first: near.map_or(self.expected_sessions(candidate, &cluster) as u64, |run| run.sessions.into()),
+            stride: if near.is_some() { SESSIONS_RESOLUTION } else { STRIDE },
             resolution: SESSIONS_RESOLUTION,
         };
-        let doublings = failed.map_or(0, |run| run.doublings);
+        let doublings = near.map_or(0, |run| run.doublings);
         let mut best = None;
         bracket.search(|sessions| {
             let run = Run { cluster, sessions: sessions as u32, doublings };
@@ -380,17 +382,17 @@ impl Question<'_> {
         Ok(replicas)
     }
 
-    fn fewest_nodes(&self, candidate: &Candidate, sessions: u32, failed: Option<Run>, merit_needed: f64) -> Result<Option<Trial>> {
+    fn fewest_nodes(&self, candidate: &Candidate, sessions: u32, near: Option<Run>, merit_needed: f64) -> Result<Option<Trial>> {
         let is_cheap_enough = |replicas: &u32| {
             let without_memory = Cluster { layout: candidate.layout(*replicas), host_bytes: 0, disk_bytes: 0 };
             merit_needed * self.price(&without_memory) <= f64::from(sessions)
         };
         let max = (candidate.replicas_min()..=candidate.replicas_max).take_while(is_cheap_enough).last().unwrap_or(0);
-        let min = failed.map_or(candidate.replicas_min(), |run| replicas(&run.cluster.layout));
-        let first = if failed.is_some() { min } else { self.expected_replicas(candidate, sessions)? };
+        let min = candidate.replicas_min();
+        let first = near.map_or_else(|| self.expected_replicas(candidate, sessions), |run| Ok(replicas(&run.cluster.layout)))?;
         let bracket =
             Bracket { range: min.into()..=max.into(), first: first.into(), stride: STRIDE, resolution: SESSIONS_RESOLUTION };
-        let doublings = failed.map_or(0, |run| run.doublings);
+        let doublings = near.map_or(0, |run| run.doublings);
         let mut best = None;
         bracket.search(|replicas| {
             let cluster = self.with_ample_memory(candidate, replicas as u32, sessions)?;
@@ -474,8 +476,4 @@ impl Question<'_> {
         curve.dedup_by_key(|trial| trial.run.sessions);
         Ok(curve)
     }
-}
-
-const fn memory_bracket(least: u64, most: u64, first: u64) -> Bracket {
-    Bracket { range: least..=most, first, stride: MEMORY_RESOLUTION, resolution: MEMORY_RESOLUTION + 0.01 }
 }

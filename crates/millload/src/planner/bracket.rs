@@ -6,6 +6,8 @@ use anyhow::Result;
 
 /// The factor between two tries is squared until a change is found, up to this.
 const STRIDE_MAX: f64 = 4.0;
+/// Sizes of memory are found to within this factor.
+const MEMORY_RESOLUTION: f64 = 1.3;
 
 pub struct Bracket {
     pub range: RangeInclusive<u64>,
@@ -14,6 +16,10 @@ pub struct Bracket {
     pub stride: f64,
     /// The search ends when the numbers on both sides of the change are within this factor.
     pub resolution: f64,
+}
+
+pub const fn memory_bracket(least: u64, most: u64, first: u64) -> Bracket {
+    Bracket { range: least..=most, first, stride: MEMORY_RESOLUTION, resolution: MEMORY_RESOLUTION + 0.01 }
 }
 
 impl Bracket {
