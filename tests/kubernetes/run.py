@@ -79,6 +79,7 @@ SCENARIOS = {
     "new-hub-weights": rollouts.from_hub,
     "memory": memory.limits,
     "settings": scenarios.settings,
+    "models": scenarios.models,
 }
 # Each has a namespace of its own on three machines, and installs what it needs with mock nodes or a tiny model.
 ON_THREE_MACHINES = {
@@ -219,6 +220,8 @@ def with_real_model(args: argparse.Namespace, hub: Hub, names: list[str]) -> Non
     if "replace-model" in names:
         files = (CACHE / "models/gpt2").iterdir()
         hub.repositories["openai-community/gpt2"] = {file.name: file.read_bytes() for file in files}
+    if "models" in names:
+        hub.repositories.update(routine_jobs.repositories())
     model = rollouts.BASE
     folder = args.inside / "models"
     shutil.copytree(CACHE / "models" / model, folder / model)

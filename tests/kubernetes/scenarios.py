@@ -86,6 +86,18 @@ def settings(release: Release) -> None:
     check(release.containers() == before, "a container restarted")
 
 
+def models(release: Release) -> None:
+    """A Job adds a model, and another one removes it. No coordinator restarts."""
+    before = {name: pod["metadata"]["uid"] for name, pod in release.pods("coordinator").items()}
+    pools = {"prefill": {"replicas": 0}, "decode": {"replicas": 1}, "lora": {"cacheSize": "100MiB"}}
+    second = {"huggingFace": "test/tiny", **pools}
+    for value, status in ((second, 200), (None, 404)):
+        release.upgrade({"models.second": value})
+        wait_for_status(release, status, model="second")
+    after = {name: pod["metadata"]["uid"] for name, pod in release.pods("coordinator").items()}
+    check(after == before, "a coordinator was replaced")
+
+
 def wait_for_status(release: Release, status: int, **body: Any) -> None:
     wait_for(f"status {status}", lambda: release.complete(**body)[0] == status)
 

@@ -224,6 +224,25 @@ tests:
       - {series: 'millrace_sessions_refused_total{job="millrace", model="m", instance="a"}', values: 7x40}
       - {series: 'millrace_sessions_refused_total{job="millrace", model="m", instance="b"}', values: 0x22 3x17}
     alert_rule_test: [{eval_time: 29m, alertname: MillraceSessionsRefused}]
+  - name: MillraceSloMissed fires
+    interval: 1m
+    input_series:
+      - {series: 'millrace_model_time_to_first_token_seconds_count{job="millrace", model="m"}', values: 0+100x40}
+      - {series: 'millrace_model_slo_misses_total{job="millrace", model="m", outcome="late", bottleneck="prefill"}', values: 0+3x40}
+      - {series: 'millrace_model_slo_misses_total{job="millrace", model="m", outcome="refused", bottleneck="prefill"}', values: 0+3x40}
+      - {series: 'millrace_model_slo_misses_total{job="millrace", model="m", outcome="late", bottleneck="retry"}', values: 0+1x40}
+    alert_rule_test:
+      - eval_time: 29m
+        alertname: MillraceSloMissed
+        exp_alerts:
+          - exp_labels: {job: millrace, severity: warning, model: m, bottleneck: prefill}
+            exp_annotations: {summary: "Over 5% of the requests of model m are refused or late; bottleneck: prefill."}
+  - name: MillraceSloMissed is silent
+    interval: 1m
+    input_series:
+      - {series: 'millrace_model_time_to_first_token_seconds_count{job="millrace", model="m"}', values: 0+100x40}
+      - {series: 'millrace_model_slo_misses_total{job="millrace", model="m", outcome="late", bottleneck="prefill"}', values: 0+4x40}
+    alert_rule_test: [{eval_time: 29m, alertname: MillraceSloMissed}]
   - name: MillraceSlowFirstToken fires
     interval: 1m
     input_series:

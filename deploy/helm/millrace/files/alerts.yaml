@@ -94,6 +94,15 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Model {{ $labels.model }} keeps refusing sessions, or their clients give up waiting."
+      - alert: MillraceSloMissed
+        expr: |-
+          sum by (job, model, bottleneck) (rate(millrace_model_slo_misses_total{job="millrace"}[5m]))
+          > on (job, model) group_left
+          0.05 * sum by (job, model) (rate(millrace_model_time_to_first_token_seconds_count{job="millrace", service_tier!="flex"}[5m]))
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Over 5% of the requests of model {{ $labels.model }} are refused or late; bottleneck: {{ $labels.bottleneck }}."
       - alert: MillraceSlowFirstToken
         expr: histogram_quantile(0.95, sum by (job, model, le) (rate(millrace_model_time_to_first_token_seconds_bucket{job="millrace", service_tier!="flex"}[5m]))) > 10
         for: 10m

@@ -84,6 +84,21 @@ labels:
 {{- with .chatTemplateFile }},chat-template={{ . }}{{ end }}
 {{- end -}}
 
+{{/* A Job that changes the running cluster. Takes root, component and pod. A Job's pod cannot change, so its digest is in the name. */}}
+{{- define "millrace.job" -}}
+{{- $_ := set . "name" (printf "%s-%s-%s" (include "millrace.name" .root) .component (sha256sum .pod | trunc 8)) }}
+---
+apiVersion: batch/v1
+kind: Job
+metadata:
+  {{- include "millrace.metadata" . | nindent 2 }}
+spec:
+  # It fails until the coordinators have a leader. These retries take about two hours.
+  backoffLimit: 30
+  template:
+    {{- .pod | nindent 4 }}
+{{- end -}}
+
 {{/* Takes budget and the arguments of millrace.metadata. */}}
 {{- define "millrace.disruptionBudget" -}}
 {{- if .root.Values.podDisruptionBudgets }}

@@ -3,7 +3,13 @@
 {{- $learners := $values.learners | default 0 -}}
 {{- if and $learners .Values.backup.restore }}{{ fail "backup.restore needs coordinator.learners=0; add the learners afterwards" }}{{ end -}}
 {{- $this := dict "root" . "name" (printf "%s-coordinator" $cluster) "component" "coordinator" "image" "control" "values" $values -}}
-{{- $models := include "millrace.models" . | fromJsonArray -}}
+{{- $set := include "millrace.modelSet" . | fromJson -}}
+{{- $models := list -}}
+{{- $allTemplates := dict -}}
+{{- range include "millrace.models" . | fromJsonArray -}}
+  {{- if has .key $set.flags }}{{ $models = append $models . }}{{ end -}}
+  {{- if .chatTemplateText }}{{ $_ := set $allTemplates (base .chatTemplateFile) .chatTemplateText }}{{ end -}}
+{{- end -}}
 {{- $responses := .Values.responses | default dict -}}
 {{- $s3 := $responses.s3 | default dict -}}
 {{- /* The kubelet cannot mount one claim as two volumes, so models in one claim use the volume of the first. */ -}}
@@ -23,11 +29,13 @@
 {{- /* Coordinators read the templates only at startup. */ -}}
 {{- $checksum := dict "podAnnotations" (dict "checksum/chat-templates" (toJson $templates | sha256sum)) -}}
 {{- $_ := set $this "values" (mergeOverwrite (deepCopy $values) $checksum) -}}
+{{- end -}}
+{{- if $allTemplates -}}
 apiVersion: v1
 kind: ConfigMap
 metadata:
   {{- include "millrace.metadata" (dict "root" . "name" (printf "%s-chat-templates" $cluster)) | nindent 2 }}
-data: {{ toJson $templates }}
+data: {{ toJson $allTemplates }}
 ---
 {{ end -}}
 apiVersion: v1
@@ -48,6 +56,8 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   {{- include "millrace.metadata" $this | nindent 2 }}
+  annotations:
+    millrace/models: {{ omit $set "removed" | toJson | quote }}
 spec:
   serviceName: {{ $this.name }}
   replicas: {{ add $values.replicas $learners }}

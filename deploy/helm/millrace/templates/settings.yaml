@@ -25,16 +25,5 @@ spec:
 
 {{- if .Values.settings }}
 {{- $this := dict "root" . "component" "settings" "values" (pick .Values.coordinator "nodeSelector" "tolerations") }}
-{{- $pod := include "millrace.settingsPod" $this }}
-{{- /* A Job's pod cannot change, so each gets a Job of its own. */}}
-{{- $_ := set $this "name" (printf "%s-settings-%s" (include "millrace.name" .) (sha256sum $pod | trunc 8)) }}
-apiVersion: batch/v1
-kind: Job
-metadata:
-  {{- include "millrace.metadata" $this | nindent 2 }}
-spec:
-  # It fails until the coordinators have a leader. These retries take about two hours.
-  backoffLimit: 30
-  template:
-    {{- $pod | nindent 4 }}
+{{- include "millrace.job" (set $this "pod" (include "millrace.settingsPod" $this)) }}
 {{- end }}
