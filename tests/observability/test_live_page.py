@@ -128,12 +128,16 @@ class Desktop(unittest.TestCase):
         self.button("Stop").click()
         expect(page.locator(".ending")).to_have_text("Stopped.")
         expect(page.locator(".went")).to_contain_text("TTFT")
-        self.assertEqual(sent, [{"model": "model", "messages": [{"role": "user", "content": "One\ntwo"}], "stream": True}])
+        self.assertEqual(
+            sent, [{"model": "model", "messages": [{"role": "user", "content": "One\ntwo"}], "stream": True}]
+        )
 
         sent = self.open_chat(max_tokens=5)
         expect(page.locator(".ending")).to_have_text("Stopped.")
         files = {"a.txt": "\ufeffcafé\r\n".encode("utf-16-le"), "b.txt": "café".encode("latin-1")}
-        page.locator("#files").set_input_files([{"name": n, "mimeType": "text/plain", "buffer": b} for n, b in files.items()])
+        page.locator("#files").set_input_files(
+            [{"name": n, "mimeType": "text/plain", "buffer": b} for n, b in files.items()]
+        )
         expect(page.locator("#chat-problem")).to_contain_text("b.txt is not attached: it is neither UTF-8 text")
         self.send("Why?")
         expect(page.locator(".ending")).to_have_text(["Stopped.", "Cut off at the limit on tokens."])
@@ -172,7 +176,9 @@ class Desktop(unittest.TestCase):
         expect(page.locator("#requests tr")).to_have_count(0)
         self.button("Show").click()
         expect(page.locator("#requests tr")).to_have_count(2)
-        expect(page.locator("#figures .card", has_text="first token")).to_contain_text(re.compile(r"\d ms.* in the period"))
+        expect(page.locator("#figures .card", has_text="first token")).to_contain_text(
+            re.compile(r"\d ms.* in the period")
+        )
         page.get_by_label("Failed, retried or late").check()
         expect(page.locator("#requests .outcome")).to_have_text(["ok, 1 retry"])
         page.get_by_label("Request id").fill("<b>order</b>/7")
@@ -208,12 +214,16 @@ class Desktop(unittest.TestCase):
             f"run plan.jsonl --url {self.cluster.url}",
             "size plan.jsonl --slo ttft=1s --requests-max 100 --modes aggregated",
         ]:
-            subprocess.run([self.cluster.binaries / "millload", *words.split()], cwd=folder, capture_output=True, check=False)
+            subprocess.run(
+                [self.cluster.binaries / "millload", *words.split()], cwd=folder, capture_output=True, check=False
+            )
 
         for file in ("sizing/size.html", "results/report.html"):
             self.page.goto((folder / file).as_uri())
             self.check_layout(file.partition("/")[0], "html, .card")
-        heights = self.page.locator("svg text").evaluate_all("(all) => all.map((one) => one.getBoundingClientRect().height)")
+        heights = self.page.locator("svg text").evaluate_all(
+            "(all) => all.map((one) => one.getBoundingClientRect().height)"
+        )
         self.assertGreater(min(heights), 10)
         expect(self.page.locator("body")).not_to_contain_text(re.compile("met (their|the) SLO|within the SLO"))
 
