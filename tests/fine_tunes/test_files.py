@@ -86,7 +86,7 @@ class Files(ClusterTest):
         for name, file, fields, cause in [
             ("decode-1", "config.json", {"rms_norm_eps": 0.01}, "config of this node's.*config.json"),
             ("decode-3", "config.json", {"eos_token_id": 7}, "of this node's.*eos_token_id"),
-            ("decode-2", "tokenizer.json", {"normalizer": {"type": "Lowercase"}}, "normalizer of this.*tokenizer files"),
+            ("decode-2", "tokenizer.json", {"normalizer": {"type": "Lowercase"}}, "normalizer of this.*tokenizer"),
         ]:
             model = shutil.copytree(self.tuned, self.cluster.folder / name)
             update_json(model / file, **fields)

@@ -52,7 +52,7 @@ impl Outcome {
         record.token_times_us.first().copied().or(record.refused_us).unwrap_or(self.end_us)
     }
 
-    fn ttft_s(&self, record: &Record) -> f64 {
+    pub fn ttft_s(&self, record: &Record) -> f64 {
         (self.first_us(record) - record.sent_us) as f64 / 1e6
     }
 

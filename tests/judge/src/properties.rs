@@ -139,7 +139,14 @@ fn no_idle_node(_: &Mix, base: &Outcome) -> Option<String> {
 
 fn no_starvation(_: &Mix, base: &Outcome) -> Option<String> {
     let waited_s = base.ttft_max_s(is_counted);
-    (waited_s > base.end_us as f64 / 2e6).then(|| format!("a wait of {waited_s:.0} s ({})", base.waits(is_counted)))
+    let longest = base.of(is_counted).find(|record| base.ttft_s(record) >= waited_s && waited_s > base.end_us as f64 / 2e6)?;
+
+    // Its peers tell a request that is passed over from a backlog.
+    let is_peer = |record: &Record| (record.tenant, record.kind) == (longest.tenant, longest.kind);
+    let [median_s, p90_s] = [0.5, 0.9].map(|share| base.ttft_quantile_s(share, is_peer));
+    let (tokens, waits) = (longest.prompt_tokens, base.waits(|record| std::ptr::eq(record, longest)));
+    let peers = format!("{:.1} a minute, with a median of {median_s:.0} s and a p90 of {p90_s:.0} s", base.per_minute(is_peer));
+    Some(format!("{tokens} tokens wait {waited_s:.0} s ({waits}); its peers: {peers}"))
 }
 
 fn small_request(_: &Mix, base: &Outcome) -> Option<String> {
