@@ -24,6 +24,7 @@ pub mod hash_cache;
 pub mod health;
 pub mod history;
 mod io_waits;
+pub mod jobs;
 pub mod join;
 pub mod leases;
 pub mod limits;

@@ -25,6 +25,7 @@ mod fault;
 mod gateway;
 mod group;
 mod invariants;
+pub mod jobs;
 mod logits;
 mod memory;
 pub mod migration;

@@ -91,3 +91,9 @@ fn an_adapter_outlasts_the_replacement_of_every_pod() {
 fn usage_counts_once_through_lost_answers_and_restarts() {
     (1..=6).for_each(operations::usage_and_restarts);
 }
+
+#[test]
+fn a_job_gives_each_line_one_result_through_kills_stalls_and_a_full_store() {
+    let taken_over = (1..=400).filter(|seed| millrace_sim::jobs::run(*seed) > 1).count();
+    assert!(taken_over > 100, "only {taken_over} jobs have changed their gateway");
+}
