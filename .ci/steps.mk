@@ -7,7 +7,7 @@ on_built = $(MAKE) BIN="$(built)"
 ci_planted_bugs := SkipDigest,EarlyAck,EvictedBlockWritten,NobodyYields,ReadHoldEndsEarly,SwitchAtLastNode,FastPoolNotHeld,StaleRemovalObeyed
 ci_pressure := test_3000_chats_through_serve test_stops_admit_no_held_session Containers Fields Reports test_a_reset \
 	test_a_step_may_have_more test_slow_syncs_refuse test_serve_finishes test_the_record_and_doctor test_the_sender_is_killed \
-	Accounting test_serve_writes Placement test_an_overload_is_reported
+	Accounting test_serve_writes Placement test_an_overload_is_reported test_items_of_format_1 test_other_gateways_finish
 
 .PHONY: $(addprefix ci-,rust planted release python docs chart clients packages fine-tunes pressure upgrade hosts)
 

@@ -5,6 +5,7 @@
 
 pub(crate) mod audit;
 mod awaited;
+mod batches;
 mod cache;
 mod cache_stat;
 mod config;
@@ -184,6 +185,7 @@ impl Admin {
             Request::Lora(request) => self.lora(request).await?,
             Request::Tenants(request) => self.tenants(request).await?,
             Request::Usage(query) => encode(&self.usage(&query).await?),
+            Request::Batches(query) => encode(&self.batches(&query).await?),
             Request::Config(request) => self.settings(request).await?,
             Request::Snapshot(request) => self.snapshot(request).await?,
             Request::Cache(request) => self.cache(request).await?,

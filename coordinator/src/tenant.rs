@@ -14,6 +14,7 @@ use millrace_control::types::{KeyCheck, RequestSpec};
 use millrace_types::identity::{Owner, TenantKey};
 use millrace_types::ids::TokenId;
 use millrace_types::sampling::Sampling;
+use serde::{Deserialize, Serialize};
 
 /// One tenant, from its creation to its deletion.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -33,6 +34,24 @@ pub(crate) struct Client {
     pub(crate) api_key: Option<ApiKeyDigest>,
     key_check: Option<KeyCheck>,
     pub(crate) rates: Rates,
+}
+
+/// A [`Client`] as a job stores it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Identity {
+    pub(crate) tenant: String,
+    owner: Option<u64>,
+    /// The digest of its API key.
+    key: Option<[u8; 32]>,
+}
+
+impl Identity {
+    /// The client with its limits of now. `None` once its tenant is deleted or its key is revoked.
+    pub(crate) fn client(&self, cluster: &Cluster, key_file: Option<&KeyFile>) -> Option<Client> {
+        let tenant = cluster.policy().tenant(&self.tenant).filter(|tenant| Some(tenant.key.owner().0) == self.owner)?;
+        let caller = Caller { tenant: self.tenant.clone(), limits: tenant.limits };
+        Some(Client::new(cluster, caller, self.key.map(ApiKeyDigest), key_file)).filter(|client| !client.is_revoked(cluster))
+    }
 }
 
 /// The limits that a gateway's [`Allowance`](millrace_control::limits::Allowance) applies to a tenant.
@@ -75,6 +94,14 @@ impl Client {
 
     pub(crate) const fn key(&self) -> Option<TenantKey> {
         self.key
+    }
+
+    pub(crate) fn identity(&self) -> Identity {
+        Identity {
+            tenant: self.id.name.clone(),
+            owner: self.id.owner.map(|owner| owner.0),
+            key: self.api_key.map(|digest| digest.0),
+        }
     }
 
     /// Its rows of usage, without a model and a tier.

@@ -10,6 +10,7 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
+use millrace_admin::batches::BatchesQuery;
 use millrace_admin::report::ReportQuery;
 use millrace_admin::requests::{RequestList, RequestsQuery};
 use millrace_admin::usage::UsageQuery;
@@ -28,6 +29,7 @@ use crate::tenant::TenantId;
 
 /// Requests that the page lists.
 const REQUESTS_SHOWN: usize = 200;
+const BATCHES_SHOWN: usize = 6;
 /// No inline script runs, so text that reached the page as markup would still do nothing.
 const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; base-uri 'none'; frame-ancestors 'none'";
 
@@ -57,6 +59,7 @@ const SCRIPTS: &[(&str, &str)] = &[
     ("cache.js", include_str!("ui/cache.js")),
     ("cluster.js", include_str!("ui/cluster.js")),
     ("sessions.js", include_str!("ui/sessions.js")),
+    ("batches.js", include_str!("ui/batches.js")),
     ("usage.js", include_str!("ui/usage.js")),
     ("requests.js", include_str!("ui/requests.js")),
     ("waterfall.js", include_str!("ui/waterfall.js")),
@@ -90,6 +93,7 @@ impl Ui {
             .route("/ui/period", get(period))
             .route("/ui/markdown", post(markdown::parse))
             .route("/ui/cache", get(cache))
+            .route("/ui/batches", get(batches))
             .route("/ui/usage", get(usage_by_day))
             .route("/ui/requests/{id}", get(request))
             .with_state(self)
@@ -175,6 +179,11 @@ async fn cache(State(ui): State<Ui>, request: Request) -> Result<Response, ApiEr
     let period_ms = parameter(&request, "period_s")?.map(|seconds| seconds.saturating_mul(1000));
     let which = ReportQuery { tenant: ui.viewer(request)?.tenant(), period_ms, ..ReportQuery::default() };
     Ok(typed("application/json", Json(ui.admin.cache_report(&which).await.map_err(refusal)?)))
+}
+
+async fn batches(State(ui): State<Ui>, request: Request) -> Result<Response, ApiError> {
+    let which = BatchesQuery { tenant: ui.viewer(request)?.tenant(), limit: BATCHES_SHOWN };
+    Ok(typed("application/json", Json(ui.admin.batches(&which).await.unwrap_or_default())))
 }
 
 async fn usage_by_day(State(ui): State<Ui>, request: Request) -> Result<Response, ApiError> {

@@ -23,6 +23,7 @@ sys.path.append(str(Path(__file__).resolve().parents[1] / "harness"))
 import openai
 import scripted
 from agents import PACKAGES  # It refuses to load outside the network namespace.
+from batch_api import BatchApi, lines_of
 from client import fetch, send
 from cluster import Process, wait_for
 from openai.types.responses import ResponseItemList
@@ -117,6 +118,19 @@ class StoredInS3(unittest.TestCase):
         self.assertRaises(openai.NotFoundError, responses.delete, first.id)
         with self.assertRaisesRegex(openai.BadRequestError, first.id):
             self.create(input="And?", previous_response_id=third.id)
+
+    def test_jobs_and_conversations(self):
+        api = BatchApi(self.cluster.url)
+        line = {"messages": [{"role": "user", "content": "Hi"}], **self.model.script(ANSWER)}
+        batch = api.create(lines_of([line] * 20))
+        rows = api.rows(wait_for("the batch's end", lambda: api.ended(batch))["output_file_id"])
+        self.assertEqual([row["response"]["body"]["choices"][0]["message"]["content"] for row in rows], [ANSWER] * 20)
+
+        conversation = self.client.conversations.create().id
+        *_, last = self.create(input="Hi", conversation=conversation, background=True, stream=True)
+        self.assertEqual(last.response.output_text, ANSWER)
+        items = self.client.conversations.items.list(conversation, order="asc")
+        self.assertEqual([item.content[0].text for item in items], ["Hi", ANSWER])
 
     def test_listed_items_have_the_types_of_the_openai_sdk(self):
         given = [

@@ -22,6 +22,8 @@ class Table:
 
     # The server honors the field. Each field below it needs an entry of its own.
     applied: Sequence[str] = ()
+    # The model sees the field as JSON text. The entry covers all fields below it.
+    as_text: Sequence[str] = ()
     # The server answers 400 and names the field. The entry covers all fields below it.
     refused: Sequence[str] = ()
     # The field does not change what the model sees. The entry covers all fields below it.
@@ -33,8 +35,8 @@ class Table:
 def problems(table: Table, *request_types: Any) -> list[str]:
     """One line for each field that the table lacks, and for each entry that is stale or is there twice."""
     paths = fields(*request_types)
-    entries = expand([*table.applied, *table.refused, *table.no_effect])
-    covering = set(expand([*table.refused, *table.no_effect]))
+    entries = expand([*table.applied, *table.as_text, *table.refused, *table.no_effect])
+    covering = set(expand([*table.as_text, *table.refused, *table.no_effect]))
     named = {parent for entry in [*entries, *table.same_as] for parent in lineage(entry)}
     known: set[str] = set()
     unclassified: set[str] = set()

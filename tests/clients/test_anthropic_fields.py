@@ -23,25 +23,31 @@ QUESTION = {"role": "user", "content": "Level?"}
 TOOL = {"name": "level", "input_schema": {"type": "object"}}
 CALL = {"type": "tool_use", "id": "a", "name": "level", "input": {}}
 RESULT = {"type": "tool_result", "tool_use_id": "a", "content": "3"}
-COMPACT = {"type": "compact_20260112", "trigger": {"type": "input_tokens", "value": 5}}
+SEARCH_RESULT = {
+    "type": "search_result",
+    "source": "a",
+    "title": "b",
+    "content": [{"type": "text", "text": "It is 3."}],
+}
 DOCUMENT = {"type": "document", "source": {"type": "text", "media_type": "text/plain", "data": "It is 3."}}
 
 # Tools that Anthropic runs, or whose definitions only Anthropic's models know.
 BUILT_IN_TOOLS = expand(
     [
-        "{advisor_20260301,browser_toolset_20260801,computer_toolset_20260801,mcp_toolset,memory_20250818}",
-        "{wait_20261101,bash_20241022,bash_20250124}",
+        "{advisor_20260301,browser_toolset_20260801,computer_toolset_20260801,mcp_toolset,wait_20261101}",
         "code_execution_{20250522,20250825,20260120,20260521}",
         "computer_{20241022,20250124,20251124}",
-        "text_editor_{20241022,20250124,20250429,20250728}",
         "web_fetch_{20250910,20260209,20260309,20260318}",
         "web_search_{20250305,20260209,20260318}",
     ]
 )
+CLIENT_TOOLS = expand(
+    ["{bash_20241022,bash_20250124,memory_20250818}", "text_editor_{20241022,20250124,20250429,20250728}"]
+)
 SEARCH_TOOLS = expand(["tool_search_tool_{bm25,bm25_20251119,regex,regex_20251119}"])
 SERVER_BLOCKS = expand(
     [
-        "{compaction,container_upload,fallback,search_result,server_tool_use,mcp_tool_use,mcp_tool_listing}",
+        "{server_tool_use,mcp_tool_use}",
         "{advisor,bash_code_execution,code_execution,mcp,text_editor_code_execution}_tool_result",
         "{tool_search,web_fetch,web_search}_tool_result",
     ]
@@ -58,17 +64,16 @@ def with_change(kind, **tool):
 
 # For each refused path, the fields of a request that has it. The error must hold the path's last name.
 REFUSED = {
-    "compaction": {"compaction": {"type": "summarize"}},
     "container": {"container": "container_1"},
     "mcp_servers": {"mcp_servers": [{"type": "url", "name": "a", "url": "https://mcp.invalid"}]},
-    "context_management.edits[compact_20260112]": {"context_management": {"edits": [COMPACT]}},
     "output_config.task_budget": {"output_config": {"task_budget": {"type": "tokens", "total": 5}}},
     "resumption[enabled].token": {"resumption": {"type": "enabled", "token": "a"}},
     "tools[custom].allowed_callers": {"tools": [{**TOOL, "allowed_callers": ["code_execution_20260120"]}]},
     **{f"tools[{kind}]": {"tools": [{"type": kind, "name": "a"}]} for kind in BUILT_IN_TOOLS},
     "tools[mcp_toolset]": {"tools": [{"type": "mcp_toolset", "mcp_server_name": "a"}]},
     "tools[computer_toolset_20260801]": {"tools": [{"type": "computer_toolset_20260801"}]},
-    **{f"{BLOCK}[{kind}]": with_block({"type": kind}) for kind in SERVER_BLOCKS},
+    f"{BLOCK}[container_upload]": with_block({"type": "container_upload"}),
+    f"{BLOCK}[search_result].citations": with_block({**SEARCH_RESULT, "citations": {"enabled": True}}),
     f"{BLOCK}[document].citations": with_block({**DOCUMENT, "citations": {"enabled": True}}),
     **{
         f"{BLOCK}[document].source[{kind}]": with_block({"type": "document", "source": {"type": kind}})
@@ -113,15 +118,20 @@ TABLE = Table(
         CLEAR_TOOL_USES + ".{clear_tool_inputs,exclude_tools}",
         CLEAR_TOOL_USES + ".{clear_at_least[input_tokens],keep[tool_uses]}.value",
         CLEAR_TOOL_USES + ".trigger[{input_tokens,tool_uses}].value",
+        "compaction[summarize].instructions",
+        "context_management.edits[compact_20260112].{instructions,pause_after_compaction,trigger[input_tokens].value}",
         "messages[system].{clear_at,output_config.effort}",
         BLOCK + "[text].text",
         BLOCK + "[thinking].thinking",
         BLOCK + "[image].{source[base64].data,source[url].url,transformations.oversized_image}",
         BLOCK + "[document].{title,context,source[text].data}",
+        BLOCK + "[search_result].{title,source}",
+        BLOCK + "[compaction].content",
         BLOCK + "[tool_use].{id,name,input,caller[direct]}",
         BLOCK + "[tool_result].{tool_use_id,is_error,status,content[tool_reference].tool_name}",
         BLOCK + "[{tool_addition,tool_removal}].tool[tool_reference].name",
     ],
+    as_text=[f"{BLOCK}[{kind}]" for kind in SERVER_BLOCKS],
     refused=[*REFUSED, STORED_IMAGE],
     no_effect=[
         # Headers, billing and capacity.
@@ -135,8 +145,11 @@ TABLE = Table(
         # Only Anthropic can verify or decrypt them.
         "thinking[{adaptive,enabled}].block_binding",
         BLOCK + "{[thinking].signature,[redacted_thinking]}",
-        # Notes on the text of an earlier answer.
-        BLOCK + "[text].citations",
+        BLOCK + "[compaction].{encrypted_content,signature}",
+        # Notes on an earlier answer.
+        BLOCK + "{[text].citations,[fallback],[mcp_tool_listing]}",
+        # The client applies it to what its tool returns.
+        "tools[text_editor_20250728].max_characters",
         # The bytes say what they are.
         BLOCK + "{[image].source[base64],[document].source[text]}.media_type",
         # With a search tool, the model gets all deferred tools in its place.
@@ -149,11 +162,14 @@ TABLE = Table(
         f"{BLOCK}[tool_result].content": BLOCK,
         f"{BLOCK}[document].source[content].content": BLOCK,
         f"{CHANGE}[tool_definition].definition": "tools",
+        f"{BLOCK}[search_result].content": BLOCK,
+        f"{BLOCK}[compaction].tool_changes": BLOCK,
+        **{f"tools[{kind}]": "tools[custom]" for kind in CLIENT_TOOLS},
         "tools[custom].cache_control": "cache_control",
         f"{BLOCK}[tool_result].content[tool_reference].cache_control": "cache_control",
         **{
             f"{BLOCK}[{kind}].cache_control": "cache_control"
-            for kind in ("text", "image", "document", "tool_use", "tool_result", "tool_addition", "tool_removal")
+            for kind in expand(["{text,image,document,search_result,compaction}", "tool_{use,result,addition,removal}"])
         },
     },
 )
@@ -172,7 +188,7 @@ def test_every_field_is_classified():
 @pytest.mark.parametrize("path", REFUSED)
 def test_a_refused_field_is_named(url, path):
     name = "caller" if ".caller[" in path else re.findall(r"\w+", path)[-1]
-    changes_only_the_answer = name in ("compaction", "compact_20260112", "task_budget", "citations")
+    changes_only_the_answer = name in ("task_budget", "citations")
     for route in ["/v1/messages"] if changes_only_the_answer else ["/v1/messages", "/v1/messages/count_tokens"]:
         status, reply = post(url, route, REFUSED[path])
         assert (status, reply["error"]["code"]) == (400, "unsupported_parameter"), reply

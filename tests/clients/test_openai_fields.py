@@ -61,10 +61,7 @@ CHAT_REFUSED = {
     "messages[assistant].tool_calls[custom]": after_question(
         {"role": "assistant", "tool_calls": [{"type": "custom", "id": "1", "custom": {"name": "level", "input": "a"}}]}
     ),
-    **{
-        f"messages[user].content[{kind}]": {"messages": [{"role": "user", "content": [{"type": kind, kind: {}}]}]}
-        for kind in ("file", "input_audio")
-    },
+    "messages[user].content[input_audio]": {"messages": [{"role": "user", "content": [{"type": "input_audio"}]}]},
 }
 CHAT = Table(
     applied=[
@@ -78,7 +75,8 @@ CHAT = Table(
         # The chat template gets a name, and decides whether to show it.
         "messages[{system,developer,user,assistant,function}].name",
         "messages[user].content[image_url].image_url.{url,detail}",
-        "messages[user].content[image_url]." + BREAKPOINT,
+        "messages[user].content[file].file.{file_data,file_id,filename}",
+        "messages[user].content[{image_url,file}]." + BREAKPOINT,
         "messages[assistant].{refusal,content[refusal].refusal,tool_calls[function].id}",
         "messages[assistant].{function_call,tool_calls[function].function}.{name,arguments}",
         "messages[tool].tool_call_id",
@@ -111,24 +109,19 @@ HOSTED_CHOICES = expand(
 REFUSED_ITEMS = expand(
     [
         "{apply_patch,clock,computer,local_shell,multi_agent,shell,video_metadata,video_read}_call{,_output}",
-        "{code_interpreter,file_search,image_generation,mcp}_call",
-        "{compaction,compaction_trigger,configuration_update,current_time_reminder,reasoning_deadline}",
-        "{mcp_approval_request,mcp_approval_response,mcp_list_tools,program,program_output}",
+        "{configuration_update,current_time_reminder,reasoning_deadline}",
+        "{mcp_approval_request,mcp_approval_response,program,program_output}",
     ]
 )
 CALL_ITEMS = expand(["{function,custom_tool}_call{,_output}"])
 RESPONSES_REFUSED = {
-    "background": {"background": True},
-    "conversation": {"conversation": "conv_1"},
     "moderation": {"moderation": {"model": "any"}},
     "personality": {"personality": "friendly"},
     "prompt": {"prompt": {"id": "pmpt_1"}},
     "context_management.type": {"context_management": [{"type": "summary"}]},
-    "context_management.compact_threshold": {"context_management": [{"type": "compaction", "compact_threshold": 5}]},
     "multi_agent.enabled": {"multi_agent": {"enabled": True}},
     "reasoning.mode": {"reasoning": {"mode": "pro"}},
     "reasoning.experimental.persistent": {"reasoning": {"experimental": {"persistent": {"deadline": "24h"}}}},
-    "input[web_search_call].results": with_item(type="web_search_call", results=[{"type": "text_result"}]),
     **{f"tools[{kind}]": {"tools": [{"type": kind}]} for kind in HOSTED_TOOLS},
     **{
         f"tools[{kind}].allowed_callers": {"tools": [{**FUNCTION, "type": kind, "allowed_callers": ["programmatic"]}]}
@@ -139,8 +132,11 @@ RESPONSES_REFUSED = {
     **{f"input[{kind}].caller[program]": with_item(type=kind, caller={"type": "program"}) for kind in CALL_ITEMS},
     **{
         f"input[message].content[{kind}]": with_item(role="user", content=[{"type": kind}])
-        for kind in ("input_audio", "input_file", "input_video_reference")
+        for kind in ("input_audio", "input_video_reference")
     },
+    "input[message].content[input_file].file_url": with_item(
+        role="user", content=[{"type": "input_file", "file_url": "https://files.invalid/a.txt"}]
+    ),
 }
 RESPONSES = Table(
     applied=[
@@ -148,7 +144,7 @@ RESPONSES = Table(
         *CACHING,
         "prompt_cache_options.{prewarm,comparison_response_id}",
         "{instructions,previous_response_id,store,include,max_output_tokens,top_logprobs,truncation}",
-        "parallel_tool_calls",
+        "{parallel_tool_calls,background,conversation.id,context_management.compact_threshold}",
         "reasoning.{effort,context}",
         "text.{verbosity,format[text],format[json_object],format[json_schema].schema,format[json_schema].description}",
         "tools[{function,custom}].{name,description,defer_loading,async}",
@@ -162,7 +158,9 @@ RESPONSES = Table(
         "input[message].content{[input_text].text,[output_text].text,[refusal].refusal}",
         # An image that has only a `file_id` is refused.
         "input[message].content[input_image].{image_url,detail,file_id}",
-        "input[message].content[{input_text,input_image}]." + BREAKPOINT,
+        "input[message].content[input_file].{file_data,file_id,filename}",
+        "input[message].content[{input_text,input_image,input_file}]." + BREAKPOINT,
+        "input{[compaction].encrypted_content,[compaction_trigger]}",
         "input[agent_message].content[encrypted_content].encrypted_content",
         "input[reasoning].{content[reasoning_text],summary[summary_text]}.text",
         "input[function_call].{call_id,name,namespace,arguments}",
@@ -172,6 +170,7 @@ RESPONSES = Table(
         "input[additional_tools].role",
         "input[item_reference].id",
     ],
+    as_text=["input[{code_interpreter,file_search,image_generation,mcp,web_search}_call]"],
     # Compression is refused only beside an image, which this model does not take.
     refused=[*RESPONSES_REFUSED, "image.context_compression"],
     no_effect=[
@@ -183,10 +182,10 @@ RESPONSES = Table(
         "reasoning.{summary,generate_summary}",
         "text.format[json_schema].{name,strict}",
         # Labels of items.
-        "input[{message,reasoning,web_search_call,tool_search_call,tool_search_output}].{id,status,agent}",
+        "input[{message,reasoning,tool_search_call,tool_search_output}].{id,status,agent}",
         "input[{function,custom_tool}_call{,_output}].{id,agent,caller[direct]}",
         "input[{function_call,function_call_output,custom_tool_call_output}].status",
-        "input[{additional_tools,agent_message}].{id,agent}",
+        "input[{additional_tools,agent_message,compaction,compaction_trigger}].{id,agent}",
         "input[{function,custom_tool}_call].async",
         "input[{tool_search_call,tool_search_output}].execution",
         "input[item_reference].agent",
@@ -197,7 +196,9 @@ RESPONSES = Table(
         "input[function_call_output].{name,namespace}",
         # Records of OpenAI's own servers, in a session that began there.
         "input[reasoning].encrypted_content",
-        "input[web_search_call].action",
+        "input[mcp_list_tools]",
+        # It tunes how the pages of a PDF are shown.
+        "input[message].content[input_file].detail",
     ],
     same_as={
         "tools[namespace].tools": "tools",

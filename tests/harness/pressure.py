@@ -119,9 +119,20 @@ def pids(cluster: Cluster) -> list[int]:
 
 def slow_syncs(folder: Path) -> tuple[Path, dict[str, str]]:
     """Builds slow_sync.c. Gives the file that sets the delay, and the environment of a process that obeys it."""
-    library, setting = folder / "slow_sync.so", folder / "slow_sync"
-    subprocess.run(["cc", "-shared", "-fPIC", "-o", library, Path(__file__).with_name("slow_sync.c")], check=True)
-    return setting, {"LD_PRELOAD": str(library), "SLOW_SYNC": str(setting)}
+    setting = folder / "slow_sync"
+    return setting, {"LD_PRELOAD": preload(folder, "slow_sync"), "SLOW_SYNC": str(setting)}
+
+
+def full_disk(folder: Path, disk: Path) -> tuple[Path, dict[str, str]]:
+    """Builds full_disk.c. Gives the file whose presence fills `disk`, and the environment of a process that sees it."""
+    setting = folder / "full_disk"
+    return setting, {"LD_PRELOAD": preload(folder, "full_disk"), "FULL_DISK": str(setting), "FULL_FOLDER": str(disk)}
+
+
+def preload(folder: Path, name: str) -> str:
+    library = folder / f"{name}.so"
+    subprocess.run(["cc", "-shared", "-fPIC", "-o", library, Path(__file__).with_name(f"{name}.c")], check=True)
+    return str(library)
 
 
 def stall(processes: Sequence[int], seconds: float) -> None:

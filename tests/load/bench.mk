@@ -52,6 +52,8 @@ about.isolation = one tenant's gaps between tokens while another does the worst 
 run.isolation = $(call script,isolation,$(ISOLATION_ARGS))
 about.kv-quality = perplexity and speed in f32, in bf16 and with int8 KV (ARGS=text files, or --speed; MODEL=)
 run.kv-quality = $(call example,kv_quality,--model '$(model)')
+about.jobs = a job of the Batch API beside run-batch, chats beside it, and a store with many items
+run.jobs = $(call script,jobs)
 about.layouts = the default routing against the best fixed layout, on simulated nodes (TRACES=folder; ARGS=--mock for real ones)
 run.layouts = $(call script,layouts,--traces $(traces))
 about.load = millload's figures against known delays, and its ceiling (PEERS=1: against AIPerf, vLLM's client and hey)
@@ -109,8 +111,8 @@ $(addprefix bench-,$(benchmarks)): bench-%:
 cached: bench-cached
 
 $(addprefix bench-,cache-curve cuda-capacity disk dozen engines engines-attention isolation mock-cluster overload): programs
-$(addprefix bench-,day dualpath fleet layouts mixed moe-timing request-history session tokens turns wan): programs
-$(addprefix bench-,disk engines-attention fleet matmul request-history tokens turns): setup
+$(addprefix bench-,day dualpath fleet jobs layouts mixed moe-timing request-history session tokens turns wan): programs
+$(addprefix bench-,disk engines-attention fleet jobs matmul request-history tokens turns): setup
 $(addprefix bench-,cluster kv-quality session): setup-q4
 bench-cuda-agents bench-cuda-capacity bench-cuda-counts: setup-cuda
 bench-cluster: $(if $(PEERS),$(peers_python))

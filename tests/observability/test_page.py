@@ -17,6 +17,8 @@ from playwright.sync_api import expect, sync_playwright
 
 FILES = Path(__file__).parent / "../../coordinator/src/ui"
 SCREENSHOTS = os.environ.get("SCREENSHOTS")
+BATCH = {"id": "msgbatch_" + "0f" * 16, "tenant": "team-1", "endpoint": "/v1/messages", "status": "in_progress"}
+BATCH.update(created_at=1_800_000_000, total=1000, completed=400, failed=20)
 MODEL = "meta-llama/Llama-3.3-70B-Instruct"
 
 
@@ -168,6 +170,8 @@ class Page(unittest.TestCase):
             route.fulfill(json={"now_ms": now, "history": history})
         elif path.partition("?")[0] == "ui/cache":
             route.fulfill(json=cache_report(1000 * int(path.partition("period_s=")[2] or 3 * 86_400)))
+        elif path == "ui/batches":
+            route.fulfill(json={"batches": [BATCH]})
         elif path == "ui/usage":
             route.fulfill(json=usage())
         elif path.startswith("ui/requests/"):
@@ -242,6 +246,9 @@ class Page(unittest.TestCase):
         expect(page.locator("#usage .days > div > div")).to_have_count(10 * 5)
         page.get_by_label("Quantity").select_option(label="Requests")
         expect(legend.first).to_have_text("team-1 7K")
+
+    def test_a_batch_shows_its_progress(self):
+        expect(self.open(1440, 900).locator("[data-batch]")).to_contain_text("420 of 1000 done, 20 failed · team-1")
 
     def test_an_adapter_is_named_and_can_be_asked(self):
         page, name = self.open(1440, 900), f"sql (adapter of {MODEL})"

@@ -35,7 +35,7 @@ pub(super) fn is_audited(request: &Request) -> bool {
         Request::Status | Request::Member | Request::MembersList | Request::Revoked => false,
         Request::CacheLookup(_) | Request::CacheLookupRequest(_) | Request::CacheReport(_) | Request::CacheStat { .. } => false,
         Request::RouteExplain(_) | Request::RouteExplainRequest(_) | Request::RouteDecisions(_) | Request::Requests(_) => false,
-        Request::Trace(_) | Request::Probe(_) | Request::Probed(_) | Request::Usage(_) => false,
+        Request::Trace(_) | Request::Probe(_) | Request::Probed(_) | Request::Usage(_) | Request::Batches(_) => false,
     }
 }
 

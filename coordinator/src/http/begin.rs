@@ -115,6 +115,12 @@ impl Begin {
         })
     }
 
+    /// The response object of the Responses API, before any output.
+    pub(super) fn into_empty_response(mut self) -> serde_json::Value {
+        let events = self.writer.keep_alive(&self.head, 0, Counts::default());
+        events.first().map(|event| event.json()["response"].take()).unwrap_or_default()
+    }
+
     pub(super) const fn is_flex(&self) -> bool {
         self.generation.extras.is_flex
     }

@@ -22,7 +22,7 @@ use super::Gateway;
 use super::error::ApiError;
 use super::parsing::{Turns, Work};
 use crate::dispatch::image_files::{ImageFile, TENANT_BYTES_MAX};
-use millrace_api::auth::Caller;
+use crate::tenant::Client;
 
 /// A body without its images, and those.
 type Split = (Vec<u8>, Vec<Attachment>);
@@ -58,7 +58,7 @@ struct Image {
 #[derive(Clone, Copy)]
 pub(super) struct Asker<'a> {
     pub api: Api,
-    pub caller: &'a Caller,
+    pub caller: &'a Client,
     pub turns: &'a Arc<Turns>,
 }
 
@@ -96,7 +96,7 @@ impl Gateway {
     }
 
     /// The body without its images, and those. `None` if it has none, or if its model is one for text, whose adapter handles them.
-    fn split(&self, api: Api, caller: &Caller, bytes: &[u8]) -> Result<Option<Split>, ApiError> {
+    fn split(&self, api: Api, caller: &Client, bytes: &[u8]) -> Result<Option<Split>, ApiError> {
         let mut body = self.parse(bytes)?;
         let files = self.named_or_first(caller, &body)?;
         let vision = files.checkpoint.vision();

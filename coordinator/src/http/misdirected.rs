@@ -8,7 +8,17 @@ use millrace_api::adapters::Api;
 use super::error::ApiError;
 
 /// The routes under `/v1` that clients build from their base URL.
-const VERSIONED: [&str; 6] = ["/chat/completions", "/completions", "/embeddings", "/messages", "/models", "/responses"];
+const VERSIONED: [&str; 9] = [
+    "/batches",
+    "/chat/completions",
+    "/completions",
+    "/conversations",
+    "/embeddings",
+    "/files",
+    "/messages",
+    "/models",
+    "/responses",
+];
 
 pub(super) async fn unknown_url(request: Request) -> Response {
     let path = request.uri().path();

@@ -12,6 +12,7 @@ mod clock;
 mod cross_site;
 mod embeddings;
 mod images;
+mod internal;
 pub(crate) mod limits;
 mod lora;
 mod metrics;
@@ -23,6 +24,7 @@ mod places;
 mod reset;
 mod respond;
 mod retry;
+mod rewrite;
 mod scores;
 mod scrape;
 mod standby;
@@ -40,6 +42,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::{MethodRouter, get, post};
 use axum::{Json, Router};
+use bytes::Bytes;
 use data_encoding::HEXLOWER;
 use millrace_api::adapters::{self, Api, ScoreRoute};
 use millrace_api::chat::Overrides;
@@ -75,14 +78,14 @@ use self::parsing::{Parsing, Turns, Work};
 use self::request::Rules;
 use self::respond::Count;
 use self::standby::Wait;
-use self::stored::{Keeper, Stateful};
+use self::stored::{Jobs, Keeper};
 pub(crate) use self::stored::{Space as ResponseSpace, Store as ResponseStore};
 use crate::accounting::Bill;
 use crate::admin::Admin;
 use crate::app::App;
 use crate::journal::Call;
 use crate::models::{Checkpoints, ModelFiles};
-use crate::tenant::Client;
+use crate::tenant::{Client, Identity};
 use crate::ui::Ui;
 
 /// A client's own objective for the time to the first token, milliseconds: 429 when it is predicted to be missed.
@@ -117,6 +120,9 @@ struct Gateway {
     keys: Option<KeyFile>,
     admin_keys: Option<KeyFile>,
     admin: Arc<Admin>,
+    jobs: Arc<Jobs>,
+    /// The caller of a job, whose requests have no key.
+    acting: Option<Arc<Identity>>,
 }
 
 /// A request that has passed every check but the limits and its grammar's.
@@ -126,6 +132,7 @@ struct Parsed {
     grammar: Option<GrammarCheck>,
     turns: Arc<Turns>,
     keeper: Option<Keeper>,
+    session: u64,
 }
 
 /// The API's port and how clients get in.
@@ -164,8 +171,11 @@ pub(crate) fn serve(app: Arc<App>, port: Port, health: &HealthServer) -> impl Fu
         keys: port.keys,
         admin_keys: port.ui.admin_keys.clone(),
         admin: port.ui.admin.clone(),
+        jobs: Arc::default(),
+        acting: None,
     };
     health.attach(Arc::new(gateway.clone()));
+    let jobs = stored::supervise(gateway.clone());
     let rules = gateway.app.dispatcher.gateway().clone();
     let cross_site = cross_site::Guard::new(&gateway, CrossSiteRules::new(&port.api, Listener::of(&port.listener)));
     let router = port.api.cors().into_iter().fold(router(gateway), Router::layer).merge(port.ui.router());
@@ -178,7 +188,7 @@ pub(crate) fn serve(app: Arc<App>, port: Port, health: &HealthServer) -> impl Fu
                 tokio::time::sleep(millrace_control::stall::TICK_INTERVAL).await;
             }
         });
-        listen::serve(port.server, port.listener, router, async move { drop(shutdown.wait().await) }).await;
+        tokio::join!(listen::serve(port.server, port.listener, router, async move { drop(shutdown.wait().await) }), jobs);
     }
 }
 
@@ -191,10 +201,7 @@ fn router(gateway: Gateway) -> Router {
             generates(Api::Responses).get(async || unsupported(StatusCode::METHOD_NOT_ALLOWED, "WebSocket mode", "use POST")),
         )
         .route("/v1/responses/input_tokens", tokenizes(Api::Responses, adapters::count_input_tokens))
-        .route(
-            "/v1/responses/compact",
-            post(async || unsupported(StatusCode::NOT_FOUND, "Compaction", "summarize in the client, or set truncation to auto")),
-        )
+        .route("/v1/responses/compact", post(rewrite::compact))
         .route("/pooling", post(async || unsupported(StatusCode::NOT_FOUND, "/pooling", "use /v1/embeddings")))
         .route(
             "/invocations",
@@ -228,6 +235,7 @@ fn router(gateway: Gateway) -> Router {
         .route("/version", get(async || Json(json!({"version": env!("CARGO_PKG_VERSION")}))))
         .route("/", get(async || Redirect::temporary("/ui")))
         .route("/metrics", get(scrape::metrics))
+        .merge(stored::router())
         .method_not_allowed_fallback(|request: Request| async move {
             let error = ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", "this path takes another method");
             Api::of_path(request.uri().path()).error_response(error)
@@ -241,39 +249,49 @@ fn unsupported(status: StatusCode, feature: &str, instead: &str) -> ApiError {
 }
 
 fn generates(api: Api) -> MethodRouter<Gateway> {
-    post(async move |State(gateway): State<Gateway>, headers: HeaderMap, body: Body| {
-        let call = gateway.begin_call(api, &headers);
-        gateway.record(api, &headers, &call, gateway.generate(api, &headers, body, &call)).await
-    })
+    post(move |State(gateway): State<Gateway>, headers: HeaderMap, body: Body| gateway.create(api, headers, body))
 }
 
 /// A route that needs only the tokenizer. Its errors have the format of `api`.
 fn tokenizes(api: Api, answer: fn(&generation::Context, &Object) -> Result<Value, ApiError>) -> MethodRouter<Gateway> {
     post(async move |State(gateway): State<Gateway>, headers: HeaderMap, body: Body| {
         let answered = async {
-            let (caller, shared) = (gateway.await_caller(&headers).await?, gateway.clone());
+            let caller = gateway.await_caller(&headers).await?;
             let turns = gateway.parsing.of(&caller.tenant);
+            let asker = Asker { api, caller: &caller, turns: &turns };
             let (mut bytes, _held) = turns.read(&headers, body, gateway.image_bytes_max()).await?;
-            let _history = match api {
-                Api::Responses => gateway.take_history(&caller, &turns, &mut bytes, 0).await?,
-                Api::Messages => gateway.take_thread(&caller, &turns, &mut bytes, 0).await?,
-                _ => Stateful::default(),
-            };
-            let images = gateway.take_images(Asker { api, caller: &caller, turns: &turns }, &mut bytes, 0).await?;
-            let size = bytes.len();
-            let work = move || {
-                let mut body = shared.parse(&bytes)?;
-                images.describe(&mut body);
-                let files = shared.named_or_first(&caller, &body)?;
-                Ok(Json(answer(&shared.context(&caller, &files), &body)?).into_response())
-            };
-            turns.run(Work::Body(size), work).await?
+            let _history = gateway.take_stored(asker, &mut bytes, None).await?;
+            gateway.rewrite(asker, &mut bytes, 0).await?;
+            gateway.tokenize(asker, bytes, move |context, body| Ok(Json(answer(context, body)?).into_response())).await
         };
         gateway.count(api, &headers, answered.await)
     })
 }
 
 impl Gateway {
+    async fn create(self, api: Api, headers: HeaderMap, body: Body) -> Response {
+        let call = self.begin_call(api, &headers);
+        self.record(api, &headers, &call, self.generate(api, &headers, body, &call)).await
+    }
+
+    /// Gives `answer` a body with its images described, and its model's tokenizer.
+    async fn tokenize<T: Send + 'static>(
+        &self,
+        asker: Asker<'_>,
+        mut bytes: Bytes,
+        answer: impl FnOnce(&generation::Context, &Object) -> Result<T, ApiError> + Send + 'static,
+    ) -> Result<T, ApiError> {
+        let images = self.take_images(asker, &mut bytes, 0).await?;
+        let (gateway, caller, size) = (self.clone(), asker.caller.clone(), bytes.len());
+        let work = move || {
+            let mut body = gateway.parse(&bytes)?;
+            images.describe(&mut body);
+            let files = gateway.named_or_first(&caller, &body)?;
+            answer(&gateway.context(&caller, &files), &body)
+        };
+        asker.turns.run(Work::Body(size), work).await?
+    }
+
     /// [`Self::caller`], after a moment's wait if this replica is stale.
     async fn await_caller(&self, headers: &HeaderMap) -> Result<Client, ApiError> {
         let arrived = Instant::now();
@@ -296,6 +314,10 @@ impl Gateway {
     /// For metrics, which are needed most when the replica is stale.
     fn last_known_caller(&self, headers: &HeaderMap) -> Result<Client, ApiError> {
         let cluster = self.app.cluster.read();
+        if let Some(identity) = &self.acting {
+            let revoked = || ApiError::new(StatusCode::UNAUTHORIZED, "invalid_api_key", "the job's API key or tenant is gone");
+            return identity.client(&cluster, self.keys.as_ref()).ok_or_else(revoked);
+        }
         let (caller, api_key) = identify(cluster.policy(), self.keys.as_ref(), headers)?;
         Ok(Client::new(&cluster, caller, api_key, self.keys.as_ref()))
     }
@@ -412,20 +434,24 @@ impl Gateway {
         clock.read();
         self.check_limits_early(&caller, api)?;
         let (mut bytes, held) = read;
-        let state = match api {
-            Api::Responses => self.take_history(&caller, &turns, &mut bytes, resume_bytes).await?,
-            Api::Messages => self.take_thread(&caller, &turns, &mut bytes, resume_bytes).await?,
-            _ => Stateful::default(),
-        };
+        let (given, asker) = (bytes.clone(), Asker { api, caller: &caller, turns: &turns });
+        let state = self.take_stored(asker, &mut bytes, order).await?;
+        // A background request is checked here, and then sent again by its job.
+        let for_job = (state.is_background && self.acting.is_none()).then_some(given);
         // A stream that has begun goes on, and its last event says if it was not stored.
         if resume_bytes == 0 {
             state.check_capacity()?;
         }
-        let images = self.take_images(Asker { api, caller: &caller, turns: &turns }, &mut bytes, resume_bytes).await?;
+        let compaction = match self.rewrite(asker, &mut bytes, resume_bytes).await? {
+            Some(policy) if for_job.is_none() => Box::pin(self.compact(asker, headers, policy, &mut bytes, resume_bytes)).await?,
+            _ => None,
+        };
+        let images = self.take_images(asker, &mut bytes, resume_bytes).await?;
         let described = images.clone();
         let (gateway, asker, required, size) = (self.clone(), caller.clone(), self.required_fingerprint(headers)?, bytes.len());
         let required_adapter = models::required_adapter(headers)?;
-        let (recorded, session) = (call.clone(), session::id(headers));
+        let session = Some(session::id(headers)).filter(|id| *id != 0).unwrap_or_else(|| state.session());
+        let recorded = for_job.is_none().then(|| call.clone());
         let is_retry = headers.get(RETRY_COUNT_HEADER).is_some_and(|count| count != "0");
         let parse = move || {
             let resume = begin::resume(order, &mut bytes)?;
@@ -452,6 +478,7 @@ impl Gateway {
                 accepted.0.extras.retained.limit(0);
             }
             state.announce(accepted.1.as_mut());
+            compaction.into_iter().for_each(|compaction| accepted.1.set_compaction(compaction));
             target.apply(&mut accepted.0.extras.options, &mut accepted.0.cache_salt);
             let grammar = GrammarCheck::of(&context, &body, &accepted.0)?;
             let turn = pause::Turn { api, client: &asker, files, body: kept, excerpt, images: &described, generation: &accepted.0 };
@@ -459,16 +486,21 @@ impl Gateway {
             let pause = if is_followed { gateway.follow(turn) } else { None };
             let mut begin = Begin::new((context.rules.checkpoint, target.name()), (api, accepted), order, resume)?;
             begin.pause = pause;
-            recorded.arrived(begin.prompts(&asker, session), served, is_retry);
+            recorded.iter().for_each(|call| call.arrived(begin.prompts(&asker, session), served, is_retry));
             Ok::<_, ApiError>((served.clone(), target.header(), begin, grammar, state.keeper))
         };
         let read = Instant::now();
         let (served, adapter, begin, grammar, keeper) = turns.run(Work::Body(size), parse).await??;
         images.check(caller.id.owner.unwrap_or_default(), &turns).await?;
+        if let Some(body) = for_job {
+            let started = Box::pin(self.start_background(&caller, headers, body, begin.into_empty_response())).await;
+            return started.inspect(|_| call.unlist());
+        }
         clock.parsed();
         call.tokenized(read, &served);
-        let submitted =
-            self.submit(&caller, Parsed { served: served.clone(), begin, grammar, turns, keeper }, headers, (clock, call)).await;
+        let submitted = self
+            .submit(&caller, Parsed { served: served.clone(), begin, grammar, turns, keeper, session }, headers, (clock, call))
+            .await;
         if let Some(error) = submitted.as_ref().err().filter(|error| !front::is_counted_elsewhere(headers, error)) {
             self.metrics.of_tenant(&caller.id, served.name(), api).refused(error.code);
         }
@@ -478,7 +510,7 @@ impl Gateway {
     async fn submit(
         &self,
         caller: &Client,
-        Parsed { served, mut begin, grammar, turns, keeper }: Parsed,
+        Parsed { served, mut begin, grammar, turns, keeper, session }: Parsed,
         headers: &HeaderMap,
         (mut clock, call): (Clock, &Arc<Call>),
     ) -> Result<Response, ApiError> {
@@ -510,7 +542,7 @@ impl Gateway {
         let bill = self.open_bill(caller, served.name(), begin.is_flex(), call);
         let count = Count { meter, bill, permit, clock, turns, memory };
         let parent_session = session::parent_id(headers);
-        let context = Context { client: caller, ttft_max, session: session::id(headers), parent_session, call, count, keeper };
+        let context = Context { client: caller, ttft_max, session, parent_session, call, count, keeper };
         let (mut reply, choices) = begin.start(&dispatcher, context).await?;
         if reply.resumed {
             let events: Option<u32> = headers.get(front::EVENTS_HEADER).and_then(|count| count.to_str().ok()?.parse().ok());

@@ -25,11 +25,13 @@ use crate::tenant::Client;
 const WRITTEN_BYTES: [usize; 2] = [1024, 4];
 
 pub(super) fn route(route: ScoreRoute) -> MethodRouter<Gateway> {
-    post(async move |State(gateway): State<Gateway>, headers: HeaderMap, body: Body| {
-        let call = gateway.begin_call(Api::Completions, &headers);
-        call.set_operation("rerank");
-        gateway.record(Api::Completions, &headers, &call, gateway.score(route, &headers, body, &call)).await
-    })
+    post(move |State(gateway): State<Gateway>, headers: HeaderMap, body: Body| create(gateway, route, headers, body))
+}
+
+pub(super) async fn create(gateway: Gateway, route: ScoreRoute, headers: HeaderMap, body: Body) -> Response {
+    let call = gateway.begin_call(Api::Completions, &headers);
+    call.set_operation("rerank");
+    gateway.record(Api::Completions, &headers, &call, gateway.score(route, &headers, body, &call)).await
 }
 
 impl Gateway {

@@ -1,5 +1,6 @@
 // The live page. It polls /ui/state and /ui/history, and draws them.
 
+import { drawBatches } from "./batches.js";
 import { drawCache } from "./cache.js";
 import { drawLiveCharts, loadOf } from "./charts.js";
 import { showModels } from "./chat.js";
@@ -13,6 +14,7 @@ import { drawLatest, drawSelected } from "./waterfall.js";
 
 const POLL_MS = 1000;
 const HISTORY_POLL_MS = 3000;
+const BATCHES_POLL_MS = 5000;
 const USAGE_POLL_MS = 15_000;
 const ERRORS_MS = 60_000;
 const NAMES_MAX = 4;
@@ -118,6 +120,11 @@ function pollCache() {
   return get(seconds ? `/ui/cache?period_s=${seconds}` : "/ui/cache").then(drawCache, () => null);
 }
 
+async function pollBatches() {
+  await get("/ui/batches").then(drawBatches, () => null);
+  setTimeout(pollBatches, BATCHES_POLL_MS);
+}
+
 async function pollUsage() {
   await get("/ui/usage").then(drawUsage, () => null);
   setTimeout(pollUsage, USAGE_POLL_MS);
@@ -134,4 +141,5 @@ for (const name of ["admin", "api"]) $("keys").elements[name].value = keyOf(name
 
 poll();
 pollHistory();
+pollBatches();
 pollUsage();

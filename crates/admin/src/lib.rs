@@ -7,6 +7,7 @@
 //! users' scripts see. A field that a reader does not find takes its default, so a later release may add fields.
 
 pub mod adapters;
+pub mod batches;
 pub mod cache;
 pub mod config;
 mod error;

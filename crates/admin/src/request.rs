@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::adapters::AdapterRequest;
+use crate::batches::BatchesQuery;
 use crate::cache::CacheRequest;
 use crate::config::ConfigRequest;
 use crate::members::MembersOp;
@@ -69,6 +70,8 @@ pub enum Request {
     Tenants(TenantRequest),
     /// [`Usage`](crate::usage::Usage).
     Usage(UsageQuery),
+    /// [`BatchList`](crate::batches::BatchList).
+    Batches(BatchesQuery),
     Config(ConfigRequest),
     Snapshot(SnapshotRequest),
     Cache(CacheRequest),

@@ -3,6 +3,7 @@
 
 mod chat;
 mod choices;
+pub mod compaction;
 mod completions;
 mod diagnostics;
 mod embeddings;
@@ -13,6 +14,8 @@ mod logprobs;
 mod messages;
 mod parts;
 mod responses;
+mod server_tools;
+pub mod text_files;
 mod tokenize;
 mod tool_media;
 
@@ -28,7 +31,7 @@ use crate::transcript::{Counts, End, Token};
 pub use crate::api_kind::Api;
 pub use embeddings::{Embeddings, ScoreRequest, ScoreRoute, Scorer};
 pub use messages::{count_tokens, thread};
-pub use responses::{count_input_tokens, stored};
+pub use responses::{conversation, count_input_tokens, stored};
 pub use tokenize::{detokenize, tokenize, tokenizer_info};
 
 /// A request, and the writer of its response.
@@ -153,6 +156,13 @@ pub fn model(body: &Object) -> Result<Option<&str>, ApiError> {
 pub struct Event(pub String);
 
 impl Event {
+    /// Its data, or null if that is not JSON.
+    #[must_use]
+    pub fn json(&self) -> Value {
+        let text = self.0.lines().find_map(|line| line.strip_prefix("data: "));
+        serde_json::from_str(text.unwrap_or_default()).unwrap_or_default()
+    }
+
     fn data(value: &Value) -> Self {
         Self(format!("data: {value}"))
     }
@@ -164,7 +174,8 @@ impl Event {
     }
 
     /// An event that is named after its `type`.
-    fn typed(value: &Value) -> Self {
+    #[must_use]
+    pub fn typed(value: &Value) -> Self {
         Self(format!("event: {}\ndata: {value}", value["type"].as_str().unwrap_or_default()))
     }
 }
@@ -209,6 +220,12 @@ pub trait Writer: Send {
 
     /// Says whether the response will be stored, and which one it continues. Comes before all other calls.
     fn set_state(&mut self, _is_stored: bool, _previous: Option<stored::ResponseId>) {}
+
+    /// Sets a field of a Responses object that only the gateway knows. Comes before all output.
+    fn set_field(&mut self, _name: &str, _value: Value) {}
+
+    /// Gives the summary with which the output begins. Comes before all output.
+    fn set_compaction(&mut self, _compaction: compaction::Compaction) {}
 
     /// After the end of a Messages stream that is stored: the content blocks that it has sent.
     fn take_content(&mut self) -> Value {

@@ -207,6 +207,27 @@ impl<'a> Fields<'a> {
         self.typed(name, "a list of strings", strings)
     }
 
+    /// OpenAI's `metadata`, within its limits, or null.
+    pub(crate) fn metadata(self) -> Result<Value, ApiError> {
+        let Some(metadata) = self.object("metadata")? else { return Ok(Value::Null) };
+        let is_short = |text: &str, characters| text.chars().count() <= characters;
+        let is_valid =
+            |(key, value): (&String, &Value)| is_short(key, 64) && value.as_str().is_some_and(|text| is_short(text, 512));
+        if metadata.all().len() > 16 || !metadata.all().iter().all(is_valid) {
+            return Err(self.invalid("metadata", "may have 16 keys of up to 64 characters, each with a string of up to 512"));
+        }
+        Ok(metadata.all().clone().into())
+    }
+
+    /// For a body that has only the `known` fields.
+    pub(crate) fn refuse_others(self, known: &[&str]) -> Result<(), ApiError> {
+        let other = self.all().iter().find(|(name, value)| !value.is_null() && !known.contains(&name.as_str()));
+        other.map_or(Ok(()), |(name, _)| {
+            let error = ApiError::invalid(None, format!("{name:.40} is not supported by this route"));
+            Err(ApiError { code: "unsupported_parameter", ..error })
+        })
+    }
+
     pub(crate) fn object(self, name: &'static str) -> Result<Option<Self>, ApiError> {
         let parent = self.parent.or(Some(name));
         Ok(self.typed(name, "an object", Value::as_object)?.map(|object| Self { object, parent }))

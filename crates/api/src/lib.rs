@@ -5,6 +5,7 @@
 pub mod adapters;
 mod api_kind;
 pub mod auth;
+pub mod batch;
 pub mod body;
 pub mod chat;
 pub mod cross_site;

@@ -4,7 +4,7 @@ use axum::http::HeaderMap;
 use millrace_types::sampling::mix;
 
 /// The first that is present counts, so a subagent's id comes before its parent's.
-const HEADERS: [&str; 8] = [
+pub const HEADERS: [&str; 8] = [
     "x-dynamo-session-id",
     // Claude Code
     "x-claude-code-agent-id",
@@ -33,7 +33,13 @@ pub fn parent_id(headers: &HeaderMap) -> u64 {
 
 fn first_of(names: &[&str], headers: &HeaderMap) -> u64 {
     let id = names.iter().filter_map(|name| headers.get(*name)).find(|id| !id.is_empty());
-    id.map_or(0, |id| id.as_bytes().iter().fold(1, |hash, byte| mix(hash ^ u64::from(*byte))).max(1))
+    id.map_or(0, |id| of_bytes(id.as_bytes()))
+}
+
+/// The hash of an id, which is never 0.
+#[must_use]
+pub fn of_bytes(id: &[u8]) -> u64 {
+    id.iter().fold(1, |hash, byte| mix(hash ^ u64::from(*byte))).max(1)
 }
 
 #[cfg(test)]

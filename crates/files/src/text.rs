@@ -99,9 +99,16 @@ impl Lines {
     /// # Errors
     /// The file is unreadable.
     pub fn open(path: &Path) -> Result<Self, Error> {
-        let io = |error| Error::io(path, error);
-        let mut file = BufReader::new(File::open(path).map_err(io)?);
-        let is_utf16 = is_utf16(file.fill_buf().map_err(io)?);
+        Self::of(path, File::open(path).map_err(|error| Error::io(path, error))?)
+    }
+
+    /// Reads from `source`, which errors call `path`.
+    ///
+    /// # Errors
+    /// The source is unreadable.
+    pub fn of(path: &Path, source: impl Read + 'static) -> Result<Self, Error> {
+        let mut file = BufReader::new(source);
+        let is_utf16 = is_utf16(file.fill_buf().map_err(|error| Error::io(path, error))?);
         let decoded: Box<dyn Read> = Box::new(decoder(file));
         Ok(Self { path: path.into(), source: BufReader::new(decoded).split(b'\n'), is_utf16, unread: VecDeque::new(), number: 0 })
     }

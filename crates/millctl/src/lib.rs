@@ -15,6 +15,7 @@ mod agent_config;
 mod api_address;
 mod api_client;
 pub mod ask;
+mod batches;
 mod bottlenecks;
 mod cache;
 mod certs;
@@ -159,6 +160,9 @@ enum Command {
     Tenants(tenants::Tenants),
     /// Show the requests, tokens, engine time and stored KV of each tenant
     Usage(usage::UsageArgs),
+    /// List the jobs of the Batch APIs
+    #[command(subcommand)]
+    Batches(batches::Batches),
     /// Add, list and remove LoRA adapters
     #[command(subcommand)]
     Lora(lora::Lora),
@@ -238,6 +242,7 @@ fn run(cli: Cli) -> Result<()> {
             Command::Requests(command) => requests::run(command).await,
             Command::Tenants(command) => tenants::run(command).await,
             Command::Usage(args) => usage::run(args).await,
+            Command::Batches(command) => batches::run(command).await,
             Command::Lora(command) => lora::run(command).await,
             Command::Config(command) => config::run(command).await,
             Command::Snapshot(command) => snapshot::run(command).await,

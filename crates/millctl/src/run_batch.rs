@@ -13,17 +13,19 @@ use std::time::Duration;
 use anyhow::Result;
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
+use millrace_api::batch::{Pool, Request, Row};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use tokio::task::JoinSet;
 use tokio::time::{Instant, Interval, interval_at};
 
 use self::input::Input;
-use self::output::{Output, Row};
+use self::output::Output;
 use crate::api_client::{ApiArgs, Server};
 use crate::exit::Exit;
 
 /// The bytes of open requests at which no further one is sent.
 const OPEN_BYTES_MAX: usize = 128 << 20;
+/// The bytes of requests that are read ahead and put in order together.
+const SORTED_BYTES_MAX: usize = 256 << 20;
 /// The files that the process needs beside its connections.
 const OTHER_FILES: u64 = 64;
 /// A flex request waits for all other work, and a gateway ends it within a day.
@@ -49,9 +51,7 @@ pub struct RunBatchArgs {
 
 struct Job {
     output: Output,
-    /// Each task gives its row, and the bytes of its request.
-    open: JoinSet<(Result<Row>, usize)>,
-    open_bytes: usize,
+    open: Pool<Result<Row>>,
     failed: u64,
     /// Those of the failed lines whose `model` the server lacks.
     unknown_models: u64,
@@ -66,20 +66,17 @@ pub async fn run(args: &RunBatchArgs) -> Result<()> {
     // A wrong address or key fails here, before the output changes.
     let models = server.models().await?;
 
-    let mut job = Job::new(Output::open(&args.output_file, &args.input_file)?, total)?;
-    let open_max = connections_max(args.max_concurrency);
-    while let Some(line) = input.next()? {
-        match line {
-            Err(row) => job.write(&row)?,
-            Ok(request) if job.output.has_answer(&request)? => job.skip(),
-            Ok(request) => {
-                let server = server.clone();
-                job.open_bytes += request.body.len();
-                job.open.spawn(async move { (send::answer(&server, &request).await, request.body.len()) });
+    let open = Pool::new(connections_max(args.max_concurrency), OPEN_BYTES_MAX);
+    let mut job = Job::new(Output::open(&args.output_file, &args.input_file)?, open, total)?;
+    // The next line of a pipe may take long to come.
+    let sorted_bytes_max = if total.is_some() { SORTED_BYTES_MAX } else { 1 };
+    while let Some(requests) = job.read_ahead(&mut input, sorted_bytes_max)? {
+        for request in requests {
+            let server = server.clone();
+            job.open.start(request.body.len(), async move { send::answer(&server, &request).await });
+            while job.open.is_full() {
+                job.wait().await?;
             }
-        }
-        while job.open.len() >= open_max || job.open_bytes > OPEN_BYTES_MAX {
-            job.wait().await?;
         }
     }
     while !job.open.is_empty() {
@@ -110,22 +107,36 @@ fn served_name(models: &[serde_json::Value]) -> String {
 }
 
 impl Job {
-    fn new(output: Output, total: Option<u64>) -> Result<Self> {
+    fn new(output: Output, open: Pool<Result<Row>>, total: Option<u64>) -> Result<Self> {
         let style = ProgressStyle::with_template("{wide_bar} {pos}/{len} done, {eta} left {msg}")?;
         let bar = total.map_or_else(ProgressBar::no_length, ProgressBar::new).with_style(style);
         bar.tick();
         let reports = interval_at(Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL);
-        Ok(Self { output, open: JoinSet::new(), open_bytes: 0, failed: 0, unknown_models: 0, bar, reports })
+        Ok(Self { output, open, failed: 0, unknown_models: 0, bar, reports })
+    }
+
+    /// The next requests that need an answer, with those of a common prefix together. `None` at the end.
+    fn read_ahead(&mut self, input: &mut Input, bytes_max: usize) -> Result<Option<Vec<Request>>> {
+        let (mut requests, mut bytes) = (Vec::new(), 0);
+        while bytes < bytes_max {
+            match input.next()? {
+                None => break,
+                Some(Err(row)) => self.write(&row)?,
+                Some(Ok(request)) if self.output.has_answer(&request)? => self.skip(),
+                Some(Ok(request)) => {
+                    bytes += request.body.len() + size_of::<Request>();
+                    requests.push(request);
+                }
+            }
+        }
+        requests.sort_by(|a, b| a.prefix.cmp(&b.prefix));
+        Ok(Some(requests).filter(|requests| !requests.is_empty()))
     }
 
     /// Waits until a request has ended, or progress is due.
     async fn wait(&mut self) -> Result<()> {
         tokio::select! {
-            Some(ended) = self.open.join_next() => {
-                let (row, bytes) = ended?;
-                self.open_bytes -= bytes;
-                self.write(&row?)?;
-            }
+            Some(row) = self.open.next() => self.write(&row?)?,
             _ = self.reports.tick(), if self.bar.is_hidden() => self.report(),
         }
         Ok(())

@@ -99,7 +99,7 @@ pub enum Tenants {
         #[command(flatten)]
         ask: Ask,
     },
-    /// Delete a tenant's stored responses, by whole conversations
+    /// Delete a tenant's stored responses by whole chains, and its conversations, files and jobs
     #[command(after_help = "Example:\n  millctl tenants prune-responses acme --older-than 7d")]
     PruneResponses {
         /// The tenant's name

@@ -16,6 +16,7 @@ mod send;
 mod span;
 pub mod standalone;
 mod stream;
+mod upload;
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
@@ -97,7 +98,7 @@ pub fn http_client() -> HttpClient {
     client_with(UNACKNOWLEDGED_MAX)
 }
 
-fn client_with(unacknowledged_max: Duration) -> HttpClient {
+fn client_with<Sent: hyper::body::Body<Data: Send> + Send>(unacknowledged_max: Duration) -> Client<HttpConnector, Sent> {
     let mut connector = HttpConnector::new();
     connector.set_nodelay(true);
     connector.set_connect_timeout(Some(CONNECT_WAIT_MAX));
@@ -114,6 +115,7 @@ struct Inner {
     client: HttpClient,
     /// For a gateway beside which no other is ready.
     patient_client: HttpClient,
+    upload_client: upload::UploadClient,
     gateways: watch::Receiver<Vec<Gateway>>,
     health: Arc<Health>,
     loads: load::Loads,
@@ -145,19 +147,26 @@ async fn carry_and_count(State((front, listener)): State<(Front, Listener)>, mut
 
 async fn carry(front: &Front, request: Request) -> Response {
     let arrived = Instant::now();
-    let (parts, body) = request.into_parts();
+    let (mut parts, body) = request.into_parts();
     let id = rand::random();
     let span = Arc::new(ProxySpan::begin(&parts, Api::of_path(parts.uri.path()).request_number(id)));
-    let body = match front.0.bodies.read(&parts.headers, body).await {
+    let (given_headers, headers) = (parts.headers.clone(), &mut parts.headers);
+    keep_end_to_end(headers);
+    headers.remove(TENTATIVE_HEADER);
+    headers.remove(millrace_api::resources::HEADER);
+    span.propagate(headers);
+    name_client(headers, parts.extensions.get::<listen::Peer>().map(|peer| peer.ip()));
+    if upload::is_upload(&parts) {
+        let response = front.upload(parts, body).await;
+        span.responded(response.status());
+        return response;
+    }
+
+    let body = match front.0.bodies.read(&given_headers, body).await {
         Ok(body) => body,
         Err(error) => return Api::of_path(parts.uri.path()).error_response(error),
     };
-    let mut headers = parts.headers;
-    keep_end_to_end(&mut headers);
-    headers.remove(TENTATIVE_HEADER);
-    headers.remove(millrace_api::resources::HEADER);
-    span.propagate(&mut headers);
-    name_client(&mut headers, parts.extensions.get::<listen::Peer>().map(|peer| peer.ip()));
+    let headers = parts.headers;
     let created_s = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
     // Probes must not advance the sequence of `--seed`.
     let seed = if parts.method == Method::POST { millrace_api::seeds::next() } else { 0 };
@@ -255,6 +264,7 @@ impl Front {
         Self(Arc::new(Inner {
             client: http_client(),
             patient_client: client_with(UNACKNOWLEDGED_ALONE_MAX),
+            upload_client: client_with(UNACKNOWLEDGED_ALONE_MAX),
             gateways,
             health,
             loads: load::Loads::default(),

@@ -3,6 +3,7 @@
 //! After a failure, and now and then without one, a probe finds out whether the store takes writes. While it does not, they fail at
 //! once, so no response waits for it.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -10,14 +11,14 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use anyhow::{Context, ensure};
 use axum::http::StatusCode;
 use bytes::Bytes;
-use futures_util::TryStreamExt;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use millrace_api::request_id::redact;
 use millrace_api::response_store::Location;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{ClientConfigKey, GetOptions, GetRange, ObjectMeta, ObjectStore, ObjectStoreExt, RetryConfig};
+use object_store::{ClientConfigKey, GetOptions, GetRange, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, RetryConfig};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tracing::{debug, info, warn};
@@ -28,6 +29,8 @@ use crate::http::error::ApiError;
 /// Of a call. A write gets a second more for each [`WRITE_BYTES_PER_S`].
 const TIMEOUT: Duration = Duration::from_secs(5);
 const WRITE_BYTES_PER_S: usize = 8 << 20;
+/// Of the deletion of a whole folder.
+const BULK_TIMEOUT: Duration = Duration::from_secs(120);
 const RETRIES_MAX: usize = 2;
 /// Between probes while nothing fails.
 const PROBE_INTERVAL: Duration = Duration::from_secs(20);
@@ -90,6 +93,10 @@ impl Written {
 
     pub(super) fn now() -> Self {
         Self(SystemTime::now())
+    }
+
+    pub(super) fn unix_ms(self) -> u64 {
+        self.0.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
     }
 
     pub(super) fn age(self) -> Duration {
@@ -161,6 +168,10 @@ impl Objects {
     /// Waits for `turn` to write. The calls ahead may all hang, so it fails after a call's timeout, or at once if the store is down.
     pub(super) async fn await_turn<T>(&self, turn: impl Future<Output = T>) -> Result<T, ApiError> {
         self.check_writable()?;
+        Self::within_timeout(turn).await
+    }
+
+    pub(super) async fn within_timeout<T>(turn: impl Future<Output = T>) -> Result<T, ApiError> {
         tokio::time::timeout(TIMEOUT, turn).await.map_err(|_| unavailable())
     }
 
@@ -178,7 +189,12 @@ impl Objects {
     }
 
     pub(super) async fn put(&self, path: Path, bytes: Bytes) -> Result<(), ApiError> {
-        self.write(path, bytes).await.map_err(|error| self.failed(&error))
+        self.write(path, bytes, PutMode::Overwrite).await.map(drop).map_err(|error| self.failed(&error))
+    }
+
+    /// Returns false, and changes nothing, if the object exists.
+    pub(super) async fn create(&self, path: Path, bytes: Bytes) -> Result<bool, ApiError> {
+        self.write(path, bytes, PutMode::Create).await.map_err(|error| self.failed(&error))
     }
 
     /// The last failure, unless the store has worked since.
@@ -198,9 +214,18 @@ impl Objects {
         bytes_max: Option<u64>,
         admit: impl FnOnce(usize) -> Result<(), ApiError> + Send + 'static,
     ) -> Result<Option<(ObjectMeta, Bytes)>, ApiError> {
+        self.get_range(path, bytes_max.map(|end| 0..end), admit).await
+    }
+
+    pub(super) async fn get_range(
+        &self,
+        path: Path,
+        range: Option<Range<u64>>,
+        admit: impl FnOnce(usize) -> Result<(), ApiError> + Send + 'static,
+    ) -> Result<Option<(ObjectMeta, Bytes)>, ApiError> {
         let store = self.store.clone();
         let get = async move {
-            let options = GetOptions { range: bytes_max.map(|end| GetRange::Bounded(0..end)), ..GetOptions::default() };
+            let options = GetOptions { range: range.map(GetRange::Bounded), ..GetOptions::default() };
             let found = match store.get_opts(&path, options).await {
                 Err(object_store::Error::NotFound { .. }) => return Ok(Ok(None)),
                 found => found?,
@@ -215,10 +240,39 @@ impl Objects {
 
     /// The names of the objects under `prefix`.
     pub(super) async fn names(&self, prefix: Path) -> Result<Vec<(String, Written)>, ApiError> {
-        let store = self.store.clone();
         let name = |meta: ObjectMeta| (meta.location.filename().unwrap_or_default().to_owned(), Written::of(&meta));
-        let list = async move { Ok(store.list(Some(&prefix)).map_ok(name).try_collect().await?) };
+        Ok(self.list(prefix).await?.into_iter().map(name).collect())
+    }
+
+    pub(super) async fn list(&self, prefix: Path) -> Result<Vec<ObjectMeta>, ApiError> {
+        let store = self.store.clone();
+        let list = async move { Ok(store.list(Some(&prefix)).try_collect().await?) };
         self.call(TIMEOUT, list).await.map_err(|error| self.failed(&error))
+    }
+
+    pub(super) async fn folders(&self, prefix: Path) -> Result<Vec<Path>, ApiError> {
+        let store = self.store.clone();
+        let list = async move { Ok(store.list_with_delimiter(Some(&prefix)).await?.common_prefixes) };
+        self.call(TIMEOUT, list).await.map_err(|error| self.failed(&error))
+    }
+
+    /// Deletes the objects under `prefix` whose names are doomed, and returns their sizes. A crash may undo it.
+    pub(super) async fn delete_below(
+        &self,
+        prefix: Path,
+        is_doomed: impl Fn(&str) -> bool + Send + 'static,
+    ) -> Result<Vec<u64>, ApiError> {
+        let store = self.store.clone();
+        let delete = async move {
+            let mut doomed: Vec<ObjectMeta> = store.list(Some(&prefix)).try_collect().await?;
+            doomed.retain(|meta| is_doomed(meta.location.filename().unwrap_or_default()));
+            let (paths, sizes): (Vec<_>, Vec<_>) = doomed.into_iter().map(|meta| (Ok(meta.location), meta.size)).unzip();
+            let results: Vec<_> = store.delete_stream(stream::iter(paths).boxed()).collect().await;
+            let failure =
+                results.into_iter().filter_map(Result::err).find(|error| !matches!(error, object_store::Error::NotFound { .. }));
+            failure.map_or(Ok(sizes), |error| Err(error.into()))
+        };
+        self.call(BULK_TIMEOUT, delete).await.map_err(|error| self.failed(&error))
     }
 
     pub(super) async fn delete(&self, path: Path) -> Result<(), ApiError> {
@@ -242,7 +296,7 @@ impl Objects {
             return;
         }
         *self.probed.lock() = Some(Instant::now());
-        let probed = self.write(path.clone(), "probe\n".into()).await;
+        let probed = self.write(path.clone(), "probe\n".into(), PutMode::Overwrite).await.map(drop);
         self.needs_probe.fetch_or(probed.is_err(), Relaxed);
         let fault = match &probed {
             Ok(()) => self.remove(path).await.err().map(|error| Fault { state: "not_deleting", ..Fault::of(&error) }),
@@ -259,7 +313,8 @@ impl Objects {
         }
     }
 
-    async fn write(&self, path: Path, bytes: Bytes) -> anyhow::Result<()> {
+    /// Returns false if `mode` has left an existing object alone.
+    async fn write(&self, path: Path, bytes: Bytes, mode: PutMode) -> anyhow::Result<bool> {
         let (store, directory) = (self.store.clone(), self.directory.clone());
         let timeout = TIMEOUT + Duration::from_secs((bytes.len() / WRITE_BYTES_PER_S) as u64);
         let write = async move {
@@ -267,8 +322,11 @@ impl Objects {
                 let object = path.clone();
                 tokio::task::spawn_blocking(move || directory.prepare(object.as_ref())).await?;
             }
-            store.put(&path, bytes.into()).await?;
-            sync(directory, path).await
+            let is_new = match store.put_opts(&path, bytes.into(), mode.into()).await {
+                Err(object_store::Error::AlreadyExists { .. }) => false,
+                written => written.map(|_| true)?,
+            };
+            sync(directory, path).await.map(|()| is_new)
         };
         self.call(timeout, write).await
     }

@@ -81,11 +81,14 @@ impl Quotas {
 
     /// Counts an object that is about to be written, if it passes [`Self::check`].
     pub(super) fn reserve(&mut self, now: Instant, tenant: Owner, bytes: u64) -> Result<(), u64> {
-        self.check(now, tenant, bytes)?;
+        self.check(now, tenant, bytes).map(|()| self.add(tenant, bytes))
+    }
+
+    /// Counts an object, also beyond the quota.
+    pub(super) fn add(&mut self, tenant: Owner, bytes: u64) {
         let usage = self.tenants.entry(tenant).or_default();
         usage.bytes += cost(bytes);
         usage.written_bytes += cost(bytes);
-        Ok(())
     }
 
     /// [`Self::reserve`] for a shared value, which counts once.

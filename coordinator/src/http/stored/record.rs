@@ -30,6 +30,8 @@ pub(super) const UNREADABLE: &str = "stored_response_unreadable";
 pub(super) enum Kind {
     Response,
     Thread,
+    /// Only the cache has these.
+    Conversation,
 }
 
 /// A response's place in its chain.
@@ -109,6 +111,15 @@ impl Links {
 }
 
 impl Record {
+    /// Its earlier items are then not in its chain.
+    pub(super) fn is_in_conversation(&self) -> bool {
+        #[derive(Deserialize)]
+        struct Response {
+            conversation: Option<serde::de::IgnoredAny>,
+        }
+        serde_json::from_slice(&self.response).is_ok_and(|response: Response| response.conversation.is_some())
+    }
+
     /// The response object as its client got it, given the values of [`Self::shared`].
     pub(super) fn response(&self, values: &[Bytes]) -> Result<Bytes, ApiError> {
         let (mut whole, mut copied, damaged) = (Vec::new(), 0, || unreadable("is damaged"));

@@ -8,6 +8,8 @@
 //! | `TENANT/deleted/resp_0` | Empty. The tenant's responses were pruned, which leaves no other tombstones. |
 //! | `TENANT/used/resp_ROOT` | Empty, and written with each further response of that chain. No record of the chain expires before it. |
 //! | `TENANT/shared/HASH` | The `tools`, `instructions` or `system` of any number of records, written with each |
+//! | `TENANT/items`, `TENANT/lists` | Files, jobs and conversations: see `items` |
+//! | `active` | The open jobs: see `jobs::markers` |
 //! | `retention` | The TTL that a gateway without `--response-ttl` applies |
 //! | `probe` | Shows whether writes and deletions succeed |
 //!
@@ -152,8 +154,22 @@ impl Store {
     }
 
     /// An entry must not outlive the tombstone of its record.
-    fn cached(&self, key: &Key) -> Option<Entry> {
+    pub(super) fn cached(&self, key: &Key) -> Option<Entry> {
         self.cache.lock().get(key).filter(|entry| entry.read.elapsed() < self.ttl())
+    }
+
+    /// Puts a turn that has just been read into the cache, unless it is too large.
+    pub(super) fn remember(&self, key: Key, turn: Turn) -> Arc<Turn> {
+        let turn = Arc::new(turn);
+        if Cache::takes(&turn) {
+            self.cache.lock().insert(key, Entry { turn: turn.clone(), written: Written::now(), read: Instant::now() });
+        }
+        turn
+    }
+
+    pub(crate) async fn tenants_with_data(&self, cluster: Owner) -> Result<Vec<Owner>, ApiError> {
+        let folders = self.objects.folders(cluster_folder(cluster)).await?;
+        Ok(folders.iter().filter_map(|folder| u64::from_str_radix(folder.filename()?, 16).ok()).map(Owner).collect())
     }
 
     pub(super) fn sweep_interval(&self) -> Duration {
@@ -165,8 +181,8 @@ pub(super) fn cluster_folder(cluster: Owner) -> Path {
     format!("v1/{:016x}", cluster.0).into()
 }
 
-fn over_quota(quota_bytes: u64) -> ApiError {
-    let message = format!("the tenant's stored responses would exceed its quota of {quota_bytes} bytes");
+pub(super) fn over_quota(quota_bytes: u64) -> ApiError {
+    let message = format!("the tenant's stored responses and files would exceed its quota of {quota_bytes} bytes");
     ApiError::new(StatusCode::TOO_MANY_REQUESTS, "store_quota_exceeded", message)
 }
 
@@ -218,6 +234,11 @@ impl Access {
         Ok(self.allowance.memory.grow(bytes)?)
     }
 
+    /// Counts bytes that the request has read by other means.
+    pub(super) fn count_read(&self, bytes: usize) -> Result<(), ApiError> {
+        self.allowance.read(bytes)
+    }
+
     pub(super) fn keep_for(self, bytes: Bytes) -> Bytes {
         Bytes::from_owner(Counted { bytes, _allowance: self.allowance })
     }
@@ -248,7 +269,7 @@ impl Access {
 
     fn path(&self, id: ResponseId) -> Path {
         match self.kind {
-            Kind::Response => self.space.below(id),
+            Kind::Response | Kind::Conversation => self.space.below(id),
             Kind::Thread => self.space.below(Api::Messages.response_id(id.0)),
         }
     }

@@ -19,6 +19,7 @@ use tokio::time::sleep;
 use tracing::warn;
 
 use super::cache;
+use super::items::{self, ITEMS, LISTS};
 use super::objects::Written;
 use super::quota::{Counted, Standing, cost};
 use super::record;
@@ -65,11 +66,11 @@ pub(in crate::http) async fn maintain(store: Arc<Store>, app: Arc<App>) {
 }
 
 /// A replica that is replaying its log, or has no quorum, would take a tenant that it has not heard of for a deleted one.
-fn is_up_to_date(app: &App) -> bool {
+pub(super) fn is_up_to_date(app: &App) -> bool {
     app.dispatcher.fresh().is_ok() && app.dispatcher.lifecycle().standing(Instant::now()) == freshness::Standing::Fresh
 }
 
-fn cluster(app: &App) -> Option<Owner> {
+pub(super) fn cluster(app: &App) -> Option<Owner> {
     TenantId::named(app.cluster.read().policy(), DEFAULT_TENANT).owner
 }
 
@@ -96,12 +97,12 @@ impl Store {
             quotas.due(Instant::now(), |tenant| tenants.contains(&tenant))
         };
         for (tenant, standing) in due {
-            let lifetime = match standing {
-                Standing::Exists => self.lifetime(),
-                Standing::Unknown => self.lifetime().min(UNKNOWN_AGE_MAX),
+            let unused_for = match standing {
+                Standing::Exists => Duration::MAX,
+                Standing::Unknown => UNKNOWN_AGE_MAX,
                 Standing::Deleted => Duration::ZERO,
             };
-            if let Err(error) = self.sweep(Space { cluster, tenant }, lifetime, standing).await {
+            if let Err(error) = self.sweep(Space { cluster, tenant }, unused_for, standing).await {
                 warn!(error = millrace_api::request_id::redact(&format!("{error:#}")), "stored responses could not be swept");
             }
         }
@@ -109,8 +110,7 @@ impl Store {
 
     /// Counts a tenant's responses for an operator. With `unused_for`, it first removes the conversations that have had no response for so long.
     pub(crate) async fn inspect(&self, space: Space, unused_for: Option<Duration>) -> anyhow::Result<StoredResponses> {
-        let lifetime = self.lifetime().min(unused_for.unwrap_or(Duration::MAX));
-        let counts = self.sweep(space, lifetime, Standing::Exists).await?;
+        let counts = self.sweep(space, unused_for.unwrap_or(Duration::MAX), Standing::Exists).await?;
         if unused_for.is_some() {
             self.bury(space.below(format!("{TOMBSTONES}/{PRUNED}"))).await.map_err(|error| anyhow!(error.message))?;
         }
@@ -127,20 +127,23 @@ impl Store {
         }
     }
 
-    /// Removes what has been unused for `lifetime`, and tells the quota what is left. Returns the counts.
-    async fn sweep(&self, space: Space, lifetime: Duration, standing: Standing) -> anyhow::Result<StoredResponses> {
-        let began = Instant::now();
+    /// Removes what has expired or been `unused_for` so long, and tells the quota what is left. Returns the counts.
+    async fn sweep(&self, space: Space, unused_for: Duration, standing: Standing) -> anyhow::Result<StoredResponses> {
+        let (began, lifetime) = (Instant::now(), self.lifetime().min(unused_for));
         self.quotas.lock().begin_sweep(space.tenant);
         let tombstone_lifetime = if standing == Standing::Exists { self.ttl() } else { lifetime }.min(2 * cache::LIFETIME);
         let mut sweep = Sweep { store: self, space, lifetime, doomed: Vec::new(), counted: Counted::default() };
-        let swept = sweep.run(tombstone_lifetime).await;
+        let mut swept = sweep.run(tombstone_lifetime).await;
+        if swept.is_ok() {
+            swept = items::sweep(self, space, unused_for).await.map(|bytes| sweep.counted.bytes += bytes);
+        }
         let Counted { responses, bytes, removed, .. } = sweep.counted;
         self.quotas.lock().end_sweep(space.tenant, began..Instant::now(), swept.is_ok().then_some(sweep.counted));
         swept.map(|()| StoredResponses { responses, bytes, removed, ..StoredResponses::default() })
     }
 
     /// Another gateway may have been faster.
-    async fn remove(&self, paths: Vec<Path>) -> object_store::Result<()> {
+    pub(super) async fn remove(&self, paths: Vec<Path>) -> object_store::Result<()> {
         let mut results = self.objects.store.delete_stream(stream::iter(paths).map(Ok).boxed());
         while let Some(result) = results.next().await {
             if !matches!(result, Err(object_store::Error::NotFound { .. })) {
@@ -190,7 +193,7 @@ impl Sweep<'_> {
             let (written, is_in) = (Written::of(&meta), |folder| meta.location.parts().any(|part| part.as_ref() == folder));
             if is_in(TOMBSTONES) && written.is_older(tombstone_lifetime) {
                 self.doom(meta.location).await?;
-            } else if [TOMBSTONES, USES, SHARED].into_iter().any(is_in) {
+            } else if [TOMBSTONES, USES, SHARED, ITEMS, LISTS].into_iter().any(is_in) {
                 continue;
             } else if !written.is_older(self.lifetime) || self.is_in_use(&meta, roots, &mut needs).await? {
                 needs.oldest = Some(needs.oldest.map_or(written, |oldest| oldest.min(written)));

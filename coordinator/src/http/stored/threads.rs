@@ -51,14 +51,15 @@ impl Gateway {
         };
         let (whole, turn) = turns.run(Work::Files(size), join).await?;
         *bytes = whole.into();
-        let slot = Slot { access: Ok(access), links, metrics: self.metrics.clone() };
-        Ok(Stateful { previous: None, keeper: Some(Keeper::Thread(slot, turn)) })
+        let slot = Slot { access: Ok(access), links, is_stored: true, conversation: None, metrics: self.metrics.clone() };
+        Ok(Stateful { previous: None, is_background: false, keeper: Some(Keeper::Thread(slot, turn)) })
     }
 }
 
 impl Stateful {
-    /// Refuses a thread's turn that the store is known not to take, before the model runs.
+    /// Refuses a turn of a conversation or a thread that the store is known not to take, before the model runs.
     pub(in crate::http) fn check_capacity(&self) -> Result<(), ApiError> {
+        self.conversation().map_or(Ok(()), |conversation| conversation.shelf.check_capacity(0))?;
         let Some(Keeper::Thread(Slot { access: Ok(access), metrics, .. }, turn)) = &self.keeper else { return Ok(()) };
         access.check_capacity(turn.bytes()).map_err(|error| {
             metrics.response_stored(error.code);

@@ -1,6 +1,7 @@
 //! Anthropic's `POST /v1/messages` and `POST /v1/messages/count_tokens`: requests and errors. `output` writes the response.
 
-mod edits;
+mod client_tools;
+pub(super) mod edits;
 mod output;
 mod refusals;
 pub mod thread;
@@ -11,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::Accepted;
 use super::chat::{can_keep_reasoning, keep_reasoning, set_effort, set_thinking, with_template_fields};
-use super::tool_media;
+use super::{server_tools, tool_media};
 use crate::chat::{Chat, ToolChoice};
 use crate::error::ApiError;
 use crate::fields::{Fields, Object};
@@ -68,7 +69,7 @@ pub(super) fn accept(context: &Context, fields: Fields, keeps_states: bool) -> R
 }
 
 /// Most tokens of a prompt and its output together.
-fn window(context: &Context) -> usize {
+pub(super) fn window(context: &Context) -> usize {
     context.checkpoint().config.max_positions.min(context.rules.tokens_max)
 }
 
@@ -151,10 +152,12 @@ fn chat(context: &Context, fields: Fields) -> Result<Chat, ApiError> {
     let joins_any_text = kept_turns.is_some() && !can_keep_reasoning(context);
     let last_user = fields.list("messages")?.iter().rposition(|message| message["role"] == "user");
     for (index, message) in fields.list("messages")?.iter().enumerate() {
-        let before = messages.len();
+        let (before, split) = (messages.len(), server_tools::split_message(message));
         let message = Fields::within("messages", message)?;
         if message.string("role")? == Some("system") {
             messages.extend(system_message(message, last_user > Some(index), &mut toolbox)?);
+        } else if let Some(split) = &split {
+            split.iter().try_for_each(|own| convert(Fields::within("messages", own)?, &mut toolbox, &mut messages))?;
         } else {
             convert(message, &mut toolbox, &mut messages)?;
         }
@@ -339,6 +342,7 @@ fn text_part(block: Fields, toolbox: &mut Toolbox) -> Result<Value, ApiError> {
     let text = match (block.required("type", Fields::string)?, block.get("source")) {
         ("text", _) => block.required("text", Fields::string)?.to_owned(),
         ("document", Some(source)) if source["type"] == "text" || source["type"] == "content" => document(block)?,
+        ("search_result", _) => search_result(block)?,
         ("tool_reference" | "tool_addition" | "tool_removal", _) => toolbox.change(block)?,
         (other, _) => return Err(not_text(block, other)),
     };
@@ -359,15 +363,26 @@ fn document(block: Fields) -> Result<String, ApiError> {
     } else if let Value::String(text) = source.required("content", Fields::value)? {
         lines.push(text.clone());
     } else {
-        for part in source.list("content")? {
-            let part = Fields::within("messages", part)?;
-            match part.required("type", Fields::string)? {
-                "text" => lines.push(part.required("text", Fields::string)?.into()),
-                other => return Err(part.unsupported("type", format!("{other:.40} in a document"))),
-            }
-        }
+        lines.extend(texts_in(source, "a document")?);
     }
     Ok(lines.join("\n"))
+}
+
+fn search_result(block: Fields) -> Result<String, ApiError> {
+    let (title, source) = (block.required("title", Fields::string)?, block.required("source", Fields::string)?);
+    Ok(format!("Title: {title}\nSource: {source}\n{}", texts_in(block, "a search result")?.join("\n")))
+}
+
+/// The `content` of `what`, which must be text blocks.
+fn texts_in(holder: Fields, what: &str) -> Result<Vec<String>, ApiError> {
+    let text = |part| {
+        let part = Fields::within("messages", part)?;
+        match part.required("type", Fields::string)? {
+            "text" => Ok(part.required("text", Fields::string)?.to_owned()),
+            other => Err(part.unsupported("type", format!("{other:.40} in {what}"))),
+        }
+    };
+    holder.list("content")?.iter().map(text).collect()
 }
 
 /// On Anthropic's words for a bad image or PDF, Claude Code takes it out of the history. On others, it sends it again with every turn.

@@ -9,6 +9,8 @@ pub(super) enum Kind {
     Reasoning,
     /// A call of the named tool.
     Call(String),
+    /// The summary that precedes the model's output.
+    Compaction,
 }
 
 #[derive(Clone, Debug)]

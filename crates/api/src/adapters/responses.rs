@@ -1,6 +1,7 @@
 //! OpenAI's `POST /v1/responses`: requests. `output` writes the response, and `failure` a stream's error.
 //! With a store, the gateway has replaced the ids of earlier responses and items by now (`stored`).
 
+pub mod conversation;
 pub(super) mod failure;
 mod output;
 mod reasoning;
@@ -14,7 +15,7 @@ use serde_json::{Value, json};
 use super::Accepted;
 use super::chat::{choose_tools, guidance, joined_name, with_template_fields};
 use super::logprobs::{self, Names, TextLogprobs};
-use super::tool_media;
+use super::{server_tools, tool_media};
 use crate::chat::Chat;
 use crate::error::ApiError;
 use crate::fields::{Fields, Object};
@@ -40,7 +41,7 @@ pub(super) fn accept(context: &Context, fields: Fields, keeps_states: bool) -> R
     let prompts = prompts(context, fields, encoding, chat)?;
     let mut generation = Generation::read(context, fields, prompts, dialect)?;
     generation.decoding.is_prewarm = prewarm;
-    refusals::check_answer(fields, generation.prompts[0].len())?;
+    refusals::check_answer(fields)?;
     let compared = options.map_or(Ok(None), |options| options.string("comparison_response_id"))?;
     generation.extras.compared = compared.map(super::diagnostics::response_number);
     let shape = Shape {
@@ -152,21 +153,31 @@ fn convert(item: Fields, toolbox: &mut Toolbox, messages: &mut Vec<Value>) -> Re
             assistant(messages, &["content", "tool_calls", "reasoning_content"])["reasoning_content"] = text.join("\n").into();
         }
         // A session that began at OpenAI. Unless the client asked for `results`, only the next message holds what was found.
-        "web_search_call" => item.refuse(&["results"])?,
+        "web_search_call" if item.list("results")?.is_empty() => {}
+        "mcp_list_tools" => {}
         "item_reference" => return Err(stateless(item.unsupported("type", "item_reference"))),
-        other => return Err(item.unsupported("type", format!("{other:.40}"))),
+        other => {
+            let served = server_tools::call_of_item(&item.all().clone().into());
+            let (name, arguments, content) = served.ok_or_else(|| item.unsupported("type", format!("{other:.40}")))?;
+            let id = item.string("id")?.unwrap_or(other);
+            add_call(id, (name, arguments), messages);
+            messages.push(json!({"role": "tool", "tool_call_id": id, "content": content}));
+        }
     }
     Ok(())
 }
 
-fn call(item: Fields, (name, arguments): (String, Value), messages: &mut Vec<Value>) -> Result<(), ApiError> {
-    let function = json!({"name": name, "arguments": arguments});
-    let call = json!({"id": item.required("call_id", Fields::string)?, "type": "function", "function": function});
+fn call(item: Fields, function: (String, Value), messages: &mut Vec<Value>) -> Result<(), ApiError> {
+    add_call(item.required("call_id", Fields::string)?, function, messages);
+    Ok(())
+}
+
+fn add_call(id: &str, (name, arguments): (String, Value), messages: &mut Vec<Value>) {
+    let call = json!({"id": id, "type": "function", "function": {"name": name, "arguments": arguments}});
     match &mut assistant(messages, &[])["tool_calls"] {
         Value::Array(calls) => calls.push(call),
         none => *none = json!([call]),
     }
-    Ok(())
 }
 
 fn message(item: Fields, messages: &mut Vec<Value>) -> Result<(), ApiError> {
@@ -206,6 +217,7 @@ fn parts(item: Fields, name: &'static str) -> Result<Vec<Value>, ApiError> {
             "refusal" => part.required("refusal", Fields::string)?,
             // Only OpenAI's own servers encrypt it.
             "encrypted_content" => part.required("encrypted_content", Fields::string)?,
+            "input_file" if part.get("file_url").is_some() => return Err(part.unsupported("file_url", "")),
             other => return Err(part.unsupported("type", format!("{other:.40} (only text is served)"))),
         });
         part.get("prompt_cache_breakpoint").into_iter().for_each(|marker| own["prompt_cache_breakpoint"] = marker.clone());

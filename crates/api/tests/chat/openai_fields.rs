@@ -141,9 +141,11 @@ fn a_setting_that_is_not_implemented_is_refused_only_where_it_has_an_effect() {
         assert_eq!(prompt(&model, Api::Responses, &json!({"input": "Hi", name: value})), plain, "{name}");
     }
     let refused = |api, body: Value| accept(&model, api, &body).err().map(|error| error.code);
-    for (name, value) in
-        [("context_management", compaction(Some(5))), ("personality", json!("friendly")), ("reasoning", json!({"mode": "pro"}))]
-    {
+    for (name, value) in [
+        ("context_management", json!([{"type": "summary"}])),
+        ("personality", json!("friendly")),
+        ("reasoning", json!({"mode": "pro"})),
+    ] {
         assert_eq!(refused(Api::Responses, json!({"input": "Hi", name: value})), Some("unsupported_parameter"), "{name}");
     }
     for threshold in [None, Some(1000)] {
@@ -163,6 +165,19 @@ fn a_setting_that_is_not_implemented_is_refused_only_where_it_has_an_effect() {
 }
 
 #[test]
+fn a_stored_search_keeps_its_results() {
+    let model = model("true");
+    let search = json!({"type": "web_search_call", "results": [{"type": "text_result", "snippet": "3 m"}]});
+    let request = stored::Request::read(json!({"input": "Go on."}).as_object().unwrap().clone()).unwrap().unwrap();
+    let mut body = Vec::new();
+    request.body(&[user("Hi"), search.clone()].map(|item| Bytes::from(item.to_string())), &mut body);
+
+    let sent_anew = prompt(&model, Api::Responses, &json!({"input": [user("Hi"), search, user("Go on.")]}));
+    assert_eq!(prompt(&model, Api::Responses, &serde_json::from_slice(&body).unwrap()), sent_anew);
+    assert_ne!(prompt(&model, Api::Responses, &json!({"input": [user("Hi"), user("Go on.")]})), sent_anew);
+}
+
+#[test]
 fn an_item_that_release_0_4_0_stored_goes_on_without_the_fields_that_it_ignored() {
     let model = model("true");
     let function = json!({"type": "function", "name": "level"});
@@ -170,7 +185,6 @@ fn an_item_that_release_0_4_0_stored_goes_on_without_the_fields_that_it_ignored(
         json!({"type": "additional_tools", "tools": [function, {"type": "namespace", "name": "mill", "tools": [function]}]});
     let call = json!({"type": "function_call", "call_id": "1", "name": "level", "arguments": r#"{"results":1}"#});
     for (plain, place, name, value) in [
-        (&json!({"type": "web_search_call"}), "", "results", json!([{"type": "text_result", "snippet": "3 m"}])),
         (&call, "", "caller", json!({"type": "program"})),
         (&added, "/tools/0", "allowed_callers", json!(["programmatic"])),
         (&added, "/tools/1/tools/0", "allowed_callers", json!([])),

@@ -6,39 +6,16 @@ use std::io::{BufRead, BufReader, BufWriter, Seek, Write};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
+use millrace_api::batch::{Request, Row};
 use millrace_files::{escape, overwrite};
+use serde::Deserialize;
 use serde::de::IgnoredAny;
-use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::input::Request;
 use crate::exit::Exit;
 
 /// What every row begins with.
 const ROW_START: &[u8] = br#"{"id":"batch_req_"#;
-
-#[derive(Serialize)]
-pub(super) struct Row {
-    pub id: String,
-    pub custom_id: Value,
-    pub response: Option<Response>,
-    pub error: Option<Failure>,
-}
-
-#[derive(Serialize)]
-pub(super) struct Response {
-    pub status_code: u16,
-    pub request_id: String,
-    pub body: Value,
-}
-
-#[derive(Serialize)]
-pub(super) struct Failure {
-    pub code: String,
-    pub message: String,
-    /// The line of the input, counted from 1.
-    pub line: usize,
-}
 
 /// What a later run reads of a row.
 #[derive(Deserialize)]
@@ -53,13 +30,6 @@ pub(super) struct Output {
     file: File,
     /// The id of each earlier answer, by its `custom_id` as JSON.
     answered: HashMap<String, String>,
-}
-
-impl Row {
-    pub(crate) fn bad_line(line: usize, custom_id: Value, message: String) -> Box<Self> {
-        let error = Some(Failure { code: "invalid_line".into(), message, line });
-        Box::new(Self { id: format!("batch_req_line_{line}"), custom_id, response: None, error })
-    }
 }
 
 impl Output {

@@ -80,7 +80,7 @@ fn the_answer_comes_first_and_says_why_small_sizes_were_skipped() {
     assert!(lines[2].starts_with("Best on h100: 12.00 an hour") && lines[3].starts_with("Best on a100: 5.20"), "{text}");
     assert!(text.contains("Skipped a100 TP2: a token takes") && !text.contains("different sources"), "{text}");
     assert!(lines.iter().all(|line| line.chars().count() <= 100), "{text}");
-    assert!(fs::read_to_string(dir.path().join("sizing/size.html")).unwrap().contains(">5.20 an hour</text>"));
+    assert!(fs::read_to_string(dir.path().join("sizing/size.html")).unwrap().contains("<b>5.20 an hour</b>"));
     assert_eq!(size(&dir, &format!("{words} -j 4")).1, found, "threads change nothing");
 }
 

@@ -144,9 +144,7 @@ async fn diagnostics_work_through_any_gateway_and_tell_no_tenant_of_another() {
     );
     assert_eq!(cluster.ctl("cache report").await["models"][0]["requests"], 7);
 
-    for (method, path, name) in
-        [("POST", "/v1/responses/compact", "Compaction"), ("GET", "/v1/responses", "WebSocket"), ("POST", "/pooling", "/pooling")]
-    {
+    for (method, path, name) in [("GET", "/v1/responses", "WebSocket"), ("POST", "/pooling", "/pooling")] {
         let error = http::send(gateways[0], method, path, "").await.unwrap().json();
         assert!(error["error"]["message"].as_str().unwrap().starts_with(name), "{error}");
     }

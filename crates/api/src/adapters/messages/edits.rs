@@ -10,9 +10,8 @@ use crate::fields::{Fields, Object, integer};
 use crate::images::{Description, describe, described};
 
 const CLEAR_TOOL_USES: &str = "clear_tool_uses_20250919";
-pub(super) const COMPACT: &str = "compact_20260112";
+pub(in crate::adapters) const COMPACT: &str = "compact_20260112";
 /// Anthropic's defaults.
-const COMPACTION_TRIGGER_TOKENS: usize = 150_000;
 const TRIGGER_TOKENS: usize = 100_000;
 const KEPT_TOOL_USES: usize = 3;
 /// What the model sees in place of a result.
@@ -23,8 +22,6 @@ pub(super) struct Edits {
     /// The turns whose reasoning is kept. Without it, the template decides.
     pub(super) kept_turns: Option<usize>,
     pub(super) tool_uses: Option<ClearToolUses>,
-    /// The request asks for a summary of a prompt that is longer than this.
-    pub(super) compaction_trigger_tokens: Option<usize>,
 }
 
 /// Clears the results of all but the last tool calls, once a history has grown beyond its trigger.
@@ -67,10 +64,8 @@ impl Edits {
             }
             match kind {
                 CLEAR_TOOL_USES => edits.tool_uses = Some(ClearToolUses::read(edit)?),
-                COMPACT => {
-                    let trigger = amount(edit, "trigger", "input_tokens")?;
-                    edits.compaction_trigger_tokens = Some(trigger.unwrap_or(COMPACTION_TRIGGER_TOKENS));
-                }
+                // The gateway has applied it.
+                COMPACT => {}
                 _ if kind.starts_with("clear_thinking") => edits.kept_turns = kept_turns(edit)?,
                 _ => return Err(edit.unsupported("type", format!("{kind:.40}"))),
             }
@@ -176,7 +171,7 @@ fn kept_turns(edit: Fields) -> Result<Option<usize>, ApiError> {
 }
 
 /// Reads `{"type": UNIT, "value": COUNT}`.
-fn amount(edit: Fields, name: &'static str, unit: &str) -> Result<Option<usize>, ApiError> {
+pub(in crate::adapters) fn amount(edit: Fields, name: &'static str, unit: &str) -> Result<Option<usize>, ApiError> {
     let Some(amount) = edit.get(name) else { return Ok(None) };
     match integer(&amount["value"]) {
         Some(value @ 0..) if amount["type"] == unit => Ok(Some(value as usize)),

@@ -3,6 +3,7 @@
 use millrace_control::history::Diagnosis;
 use serde_json::{Value, json};
 
+use crate::adapters::compaction::Compaction;
 use crate::adapters::parts::{Kind, Part, classify};
 use crate::adapters::stored::ResponseId;
 use crate::adapters::{Answer, Api, Event, Head, Writer};
@@ -30,6 +31,7 @@ pub(super) struct MessageWriter {
     pub(super) diagnostics: Option<Value>,
     /// The field of that name, if an edit has cleared something.
     pub(super) context_management: Option<Value>,
+    compaction: Option<Compaction>,
 }
 
 impl MessageWriter {
@@ -43,6 +45,7 @@ impl MessageWriter {
             is_prewarm: false,
             diagnostics: None,
             context_management: None,
+            compaction: None,
         }
     }
 
@@ -50,13 +53,21 @@ impl MessageWriter {
     fn usage(&self, counts: Counts) -> Value {
         let created = self.marked.written_tokens(counts.cached, 0);
         let long = self.marked.written_tokens(counts.cached, LONG_S);
-        json!({
+        let mut usage = json!({
             "input_tokens": counts.prompt.saturating_sub(counts.cached + created),
             "cache_creation_input_tokens": created,
             "cache_read_input_tokens": counts.cached,
             "cache_creation": {"ephemeral_5m_input_tokens": created - long, "ephemeral_1h_input_tokens": long},
             "output_tokens": if self.is_prewarm { 0 } else { counts.output },
-        })
+        });
+
+        // As at Anthropic, the totals leave the summary out.
+        if let Some(compaction) = &self.compaction {
+            let mut iterations = [compaction.usage.clone(), usage.clone()];
+            (iterations[0]["type"], iterations[1]["type"]) = ("compaction".into(), "message".into());
+            usage["iterations"] = json!(iterations);
+        }
+        usage
     }
 
     fn message(&self, head: &Head, content: Vec<Value>, finish: Option<&Finish>, counts: Counts) -> Value {
@@ -71,6 +82,7 @@ impl MessageWriter {
 
     fn stop_reason(&self, finish: &Finish, counts: Counts) -> (Value, Value) {
         let reason = match finish {
+            _ if self.compaction.as_ref().is_some_and(|compaction| compaction.stops) => "compaction",
             _ if self.is_prewarm => "max_tokens",
             Finish::Stop | Finish::StopToken(_) => "end_turn",
             Finish::ToolCalls => "tool_use",
@@ -102,6 +114,10 @@ impl MessageWriter {
         }
     }
 
+    fn summary(&self) -> Option<Part> {
+        self.compaction.as_ref().map(|compaction| Part { kind: Kind::Compaction, text: compaction.content.clone() })
+    }
+
     fn begin_block(&mut self, head: &Head, kind: Kind, events: &mut Vec<Value>) {
         self.end_block(head, events);
         let part = Part { kind, text: String::new() };
@@ -130,6 +146,10 @@ impl Writer for MessageWriter {
         self.content = is_stored.then(Vec::new);
     }
 
+    fn set_compaction(&mut self, compaction: Compaction) {
+        self.compaction = Some(compaction);
+    }
+
     fn take_content(&mut self) -> Value {
         self.content.take().into()
     }
@@ -144,7 +164,8 @@ impl Writer for MessageWriter {
         if parts.is_empty() {
             parts.push(Part { kind: Kind::Text, text: String::new() });
         }
-        let content = parts.iter().enumerate().filter(|_| !self.is_prewarm).map(|(index, part)| block(head, index, part)).collect();
+        let parts = self.summary().into_iter().chain(parts.into_iter().filter(|_| !self.is_prewarm));
+        let content = parts.enumerate().map(|(index, part)| block(head, index, &part)).collect();
         let mut message = self.message(head, content, Some(&answer.end.finish), total);
         answer.end.timings.into_iter().for_each(|timings| message["millrace"] = timings);
         if let Some(edits) = self.context_management.take() {
@@ -162,6 +183,12 @@ impl Writer for MessageWriter {
         // The start waits for the first token, because only then are the cache counts known.
         if token.counts.output == 1 {
             events.push(json!({"type": "message_start", "message": self.message(head, Vec::new(), None, token.counts)}));
+            if let Some(summary) = self.summary() {
+                self.begin_block(head, Kind::Compaction, &mut events);
+                let delta = json!({"type": "compaction_delta", "content": summary.text});
+                events.push(json!({"type": "content_block_delta", "index": 0, "delta": delta}));
+                self.open = Some(summary);
+            }
         }
         self.deltas(head, token.deltas, &mut events);
         events.iter().map(Event::typed).collect()
@@ -170,7 +197,7 @@ impl Writer for MessageWriter {
     fn end(&mut self, head: &Head, _: usize, end: End) -> Vec<Event> {
         let mut events = Vec::new();
         self.deltas(head, end.deltas, &mut events);
-        if self.blocks == 0 && !self.is_prewarm {
+        if self.blocks == usize::from(self.compaction.is_some()) && !self.is_prewarm {
             self.begin_block(head, Kind::Text, &mut events);
         }
         self.end_block(head, &mut events);
@@ -191,6 +218,7 @@ fn block(head: &Head, index: usize, part: &Part) -> Value {
         Kind::Text => json!({"type": "text", "text": part.text}),
         // Clients need a signature to send the block back. Nothing verifies it.
         Kind::Reasoning => json!({"type": "thinking", "thinking": part.text, "signature": head.item_id("sig", 0, index)}),
+        Kind::Compaction => json!({"type": "compaction", "content": part.text}),
         Kind::Call(name) => {
             // `input` must be an object, also when `max_tokens` cut the arguments off.
             let input = serde_json::from_str::<Value>(&part.text).ok().filter(Value::is_object).unwrap_or_else(|| json!({}));

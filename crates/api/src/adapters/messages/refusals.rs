@@ -2,7 +2,6 @@
 
 use serde_json::Value;
 
-use super::edits::{COMPACT, Edits};
 use super::thread;
 use crate::adapters::foreign::{self, Route};
 use crate::error::ApiError;
@@ -21,13 +20,6 @@ pub(super) fn check(fields: Fields) -> Result<(), ApiError> {
 
 /// The fields that would change only the answer, and so no count of tokens.
 pub(super) fn check_answer(fields: Fields, prompt_tokens: usize, output_tokens_max: u32) -> Result<(), ApiError> {
-    fields.refuse(&["compaction"])?;
-    if let Some(trigger) = Edits::read(fields)?.compaction_trigger_tokens
-        && prompt_tokens > trigger
-    {
-        let what = format!("{COMPACT} (the prompt has {prompt_tokens} tokens, and the trigger is {trigger})");
-        return Err(fields.unsupported("context_management", what));
-    }
     if output_tokens_max == 0 {
         return Ok(());
     }
@@ -50,10 +42,10 @@ fn check_task_budget(fields: Fields, tokens_max: i64) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Looks for documents in a list of messages or blocks, and in the content of each.
+/// Looks for documents and search results in a list of messages or blocks, and in the content of each.
 fn check_citations(param: &'static str, list: Option<&Value>) -> Result<(), ApiError> {
     for item in list.and_then(Value::as_array).into_iter().flatten() {
-        if item["type"] == "document" {
+        if item["type"] == "document" || item["type"] == "search_result" {
             let document = Fields::within(param, item)?;
             if let Some(citations) = document.object("citations")?
                 && citations.flag("enabled")?

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 
 use serde_json::{Value, json};
 
-use super::with_cache_control;
+use super::{client_tools, with_cache_control};
 use crate::adapters::chat::{check_callers, tool_announcement};
 use crate::chat::{BARRED, UNLISTED};
 use crate::error::ApiError;
@@ -114,17 +114,21 @@ impl Entry {
 }
 
 fn function(tool: Fields) -> Result<Value, ApiError> {
-    if let Some(kind) = tool.string("type")?.filter(|kind| *kind != "custom") {
-        return Err(tool.unsupported("type", format!("{kind:.40}")));
-    }
+    let kind = tool.string("type")?.filter(|kind| *kind != "custom");
+    let known = kind
+        .map(|kind| client_tools::definition(kind).ok_or_else(|| tool.unsupported("type", format!("{kind:.40}"))))
+        .transpose()?;
     let mut function = json!({"name": tool.required("name", Fields::string)?});
+    if let Some((description, parameters)) = known {
+        (function["description"], function["parameters"]) = (description.into(), parameters);
+    }
     for (from, to) in [("description", "description"), ("input_schema", "parameters"), ("strict", "strict")] {
         tool.get(from).into_iter().for_each(|value| function[to] = value.clone());
     }
     // Templates have no field for examples.
     let examples = tool.list("input_examples")?;
     if !examples.is_empty() {
-        let mut lines: Vec<String> = tool.string("description")?.map(str::to_owned).into_iter().collect();
+        let mut lines: Vec<String> = function["description"].as_str().map(str::to_owned).into_iter().collect();
         lines.extend(examples.iter().map(|example| format!("Example input: {example}")));
         function["description"] = lines.join("\n").into();
     }

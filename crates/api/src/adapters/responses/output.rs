@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use super::stored::ResponseId;
 use super::tools::{Target, Targets, ToolKind, custom_input};
+use crate::adapters::compaction::Compaction;
 use crate::adapters::logprobs::TextLogprobs;
 use crate::adapters::parts::{Kind, Part, classify};
 use crate::adapters::{Answer, Api, Event, Head, Writer};
@@ -37,6 +38,7 @@ pub(super) struct ResponseWriter {
     /// False while a whole response is put together, which needs no events for its contents.
     streams: bool,
     accepted: Instant,
+    compaction: Option<Compaction>,
 }
 
 struct Item {
@@ -51,7 +53,7 @@ struct Item {
 
 impl ResponseWriter {
     pub(super) fn new(shape: Shape) -> Self {
-        Self { shape, items: Vec::new(), sequence: 0, streams: true, accepted: Instant::now() }
+        Self { shape, items: Vec::new(), sequence: 0, streams: true, accepted: Instant::now(), compaction: None }
     }
 
     /// The response object; without `end`, as it is before any output.
@@ -80,12 +82,16 @@ impl ResponseWriter {
     fn usage(&self, counts: Counts) -> Value {
         let (output, reasoning) = if self.shape.prewarm { (0, 0) } else { (counts.output, counts.reasoning) };
         let written = self.shape.marked.written_tokens(counts.cached, 0);
+
+        // The client pays for the summary too.
+        let summary = self.compaction.as_ref().map_or(&Value::Null, |compaction| &compaction.usage);
+        let sum = |own: u32, path: &str| u64::from(own) + summary.pointer(path).and_then(Value::as_u64).unwrap_or(0);
         json!({
-            "input_tokens": counts.prompt,
-            "input_tokens_details": {"cached_tokens": counts.cached, "cache_write_tokens": written},
-            "output_tokens": output,
-            "output_tokens_details": {"reasoning_tokens": reasoning},
-            "total_tokens": counts.prompt + output,
+            "input_tokens": sum(counts.prompt, "/input_tokens"),
+            "input_tokens_details": {"cached_tokens": sum(counts.cached, "/input_tokens_details/cached_tokens"), "cache_write_tokens": written},
+            "output_tokens": sum(output, "/output_tokens"),
+            "output_tokens_details": {"reasoning_tokens": sum(reasoning, "/output_tokens_details/reasoning_tokens")},
+            "total_tokens": sum(counts.prompt + output, "/total_tokens"),
         })
     }
 
@@ -132,7 +138,7 @@ impl ResponseWriter {
                 (Kind::Reasoning, _) => ("reasoning_text.delta", json!({"delta": text})),
                 (Kind::Call(_), ToolKind::Function) => ("function_call_arguments.delta", json!({"delta": text})),
                 // Which argument is the input is only known at the end.
-                (Kind::Call(_), ToolKind::Custom | ToolKind::Search) => continue,
+                (Kind::Call(_), ToolKind::Custom | ToolKind::Search) | (Kind::Compaction, _) => continue,
             };
             events.push(self.content_event(head, kind, fields));
         }
@@ -156,6 +162,7 @@ impl ResponseWriter {
         let own = match (&item.part.kind, item.target.kind) {
             (Kind::Text, _) => vec![("output_text.done", json!({"text": text, "logprobs": item.logprobs}))],
             (Kind::Reasoning, _) => vec![("reasoning_text.done", json!({"text": text}))],
+            (Kind::Compaction, _) => Vec::new(),
             (_, ToolKind::Function) => vec![("function_call_arguments.done", json!({"name": item.target.name, "arguments": text}))],
             (_, ToolKind::Custom) => vec![
                 ("custom_tool_call_input.delta", json!({"delta": json["input"]})),
@@ -172,7 +179,7 @@ impl ResponseWriter {
     fn end_output(&mut self, head: &Head, end: &mut End) -> Vec<Event> {
         let mut events = Vec::new();
         self.deltas(head, std::mem::take(&mut end.deltas), &mut events);
-        if self.items.is_empty() && !self.shape.prewarm {
+        if self.items.iter().all(|item| item.part.kind == Kind::Compaction) && !self.shape.prewarm {
             self.begin_item(head, Kind::Text, &mut events);
         }
         self.end_item(head, self.status(end), &mut events);
@@ -187,6 +194,14 @@ impl Writer for ResponseWriter {
 
     fn set_state(&mut self, is_stored: bool, previous: Option<ResponseId>) {
         (self.shape.settings["store"], self.shape.settings["previous_response_id"]) = (is_stored.into(), json!(previous));
+    }
+
+    fn set_field(&mut self, name: &str, value: Value) {
+        self.shape.settings[name] = value;
+    }
+
+    fn set_compaction(&mut self, compaction: Compaction) {
+        self.compaction = Some(compaction);
     }
 
     fn events(&self) -> u64 {
@@ -220,6 +235,10 @@ impl Writer for ResponseWriter {
 
     fn token(&mut self, head: &Head, _: usize, token: Token) -> Vec<Event> {
         let mut events = if self.sequence == 0 && self.streams { self.progress(head) } else { Vec::new() };
+        if let Some(content) = self.compaction.as_ref().filter(|_| self.items.is_empty()).map(|own| own.content.clone()) {
+            self.begin_item(head, Kind::Compaction, &mut events);
+            self.items[0].part.text = content;
+        }
         self.shape.logprobs.iter_mut().for_each(|logprobs| logprobs.push(&token));
         self.deltas(head, token.deltas, &mut events);
         events
@@ -243,6 +262,7 @@ impl Item {
         let prefix = match (&self.part.kind, self.target.kind) {
             (Kind::Text, _) => "msg",
             (Kind::Reasoning, _) => "rs",
+            (Kind::Compaction, _) => "cmp",
             (_, ToolKind::Function) => "fc",
             (_, ToolKind::Custom) => "ctc",
             (_, ToolKind::Search) => "tsc",
@@ -260,6 +280,7 @@ impl Item {
             (Kind::Reasoning, _) => {
                 json!({"type": "reasoning", "summary": [], "content": [{"type": "reasoning_text", "text": text}]})
             }
+            (Kind::Compaction, _) => json!({"type": "compaction", "encrypted_content": text}),
             (_, ToolKind::Function) => json!({"type": "function_call", "call_id": call_id, "name": name, "arguments": text}),
             (_, ToolKind::Custom) => {
                 json!({"type": "custom_tool_call", "call_id": call_id, "name": name, "input": custom_input(text)})

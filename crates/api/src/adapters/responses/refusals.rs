@@ -8,13 +8,13 @@ use crate::error::ApiError;
 use crate::fields::Fields;
 use crate::images::described;
 
-const NO_CONVERSATIONS: &str = "use `previous_response_id`, or send the whole history in `input`";
-const NO_COMPACTION: &str = "summarize in the client, or set `truncation` to auto";
+const NO_STORE: &str = "it needs a response store, so start the coordinators with --response-store";
 
 /// The fields that would change the prompt.
 pub(super) fn check(fields: Fields) -> Result<(), ApiError> {
-    fields.refuse(&["conversation"]).map_err(|error| with_advice(error, NO_CONVERSATIONS))?;
-    fields.refuse(&["background", "prompt"])?;
+    // A gateway with a store has taken these out.
+    fields.refuse(&["conversation", "background"]).map_err(|error| with_advice(error, NO_STORE))?;
+    fields.refuse(&["prompt"])?;
     foreign::refuse(Route::Responses, fields)?;
     if fields.get("personality").is_some_and(|style| style != "none" && style != "default") {
         fields.refuse(&["personality"])?;
@@ -37,8 +37,14 @@ pub(super) fn check(fields: Fields) -> Result<(), ApiError> {
 }
 
 /// The fields that would change only the answer, and so no count of tokens.
-pub(super) fn check_answer(fields: Fields, prompt_tokens: usize) -> Result<(), ApiError> {
-    check_compaction(fields, prompt_tokens)?;
+pub(super) fn check_answer(fields: Fields) -> Result<(), ApiError> {
+    for entry in fields.list("context_management")? {
+        let entry = Fields::within("context_management", entry)?;
+        let kind = entry.required("type", Fields::string)?;
+        if kind != "compaction" {
+            return Err(entry.unsupported("type", format!("{kind:.40}")));
+        }
+    }
     let Some(reasoning) = fields.object("reasoning")? else { return Ok(()) };
     if let Some(mode) = reasoning.string("mode")?.filter(|mode| *mode != "standard") {
         return Err(reasoning.unsupported("mode", format!("{mode:.40}")));
@@ -63,22 +69,6 @@ fn tools_of(holder: &Value) -> &[Value] {
         (Some("namespace" | "additional_tools" | "tool_search_output"), Some(tools)) => tools,
         _ => &[],
     }
-}
-
-/// Compaction has no effect on a prompt below its threshold. Without one, it has none while the prompt fits in the context.
-fn check_compaction(fields: Fields, prompt_tokens: usize) -> Result<(), ApiError> {
-    for entry in fields.list("context_management")? {
-        let entry = Fields::within("context_management", entry)?;
-        let kind = entry.required("type", Fields::string)?;
-        let what = match entry.integer("compact_threshold")? {
-            Some(threshold) if kind == "compaction" && (prompt_tokens as i64) < threshold => continue,
-            Some(threshold) => format!("{kind:.40} (the prompt has {prompt_tokens} tokens, and compact_threshold is {threshold})"),
-            None if kind == "compaction" => continue,
-            None => format!("{kind:.40}"),
-        };
-        return Err(with_advice(entry.unsupported("type", what), NO_COMPACTION));
-    }
-    Ok(())
 }
 
 pub(super) fn with_advice(error: ApiError, advice: &str) -> ApiError {

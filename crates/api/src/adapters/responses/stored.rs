@@ -14,7 +14,7 @@ use millrace_checkpoint::MESSAGES_MAX;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::adapters::{Api, Event};
+use crate::adapters::{Api, Event, compaction};
 use crate::error::ApiError;
 use crate::fields::{Fields, Object};
 
@@ -85,7 +85,7 @@ pub struct Item {
 }
 
 impl Item {
-    fn read(item: Fields) -> Result<Self, ApiError> {
+    pub(super) fn read(item: Fields) -> Result<Self, ApiError> {
         let kind = super::item_type(item)?;
         if kind == "item_reference" {
             return Ok(Self { json: Bytes::new(), reference: Some(item.required("id", Fields::string)?.into()), prefix: None });
@@ -162,6 +162,9 @@ pub struct Request {
     pub store: bool,
     /// The response that it continues.
     pub previous: Option<ResponseId>,
+    /// The id of the conversation that it continues, as the client wrote it.
+    pub conversation: Option<String>,
+    pub is_background: bool,
     /// Its own input.
     pub items: Vec<Item>,
     /// Its other fields, as a JSON object.
@@ -190,18 +193,29 @@ impl Request {
             return Err(fields.invalid("input", format!("has {messages} messages; the limit is {MESSAGES_MAX}")));
         }
         let store = fields.boolean("store")?.unwrap_or(true);
-        if !store && previous.is_none() && references == 0 {
+        let is_background = fields.flag("background")?;
+        if is_background && !store {
+            return Err(fields.invalid("background", "needs `store: true`"));
+        }
+        let conversation = conversation_of(fields)?;
+        if conversation.is_some() && previous.is_some() {
+            return Err(fields.invalid("conversation", "cannot be used with `previous_response_id`"));
+        }
+        if !store && previous.is_none() && conversation.is_none() && references == 0 {
             return Ok(None);
         }
         let items = given.into_iter().map(Item::read).collect::<Result<_, _>>()?;
-        body.retain(|name, _| name != "input" && name != "previous_response_id");
-        Ok(Some(Self { store, previous, items, rest: Value::Object(body).to_string() }))
+        body.retain(|name, _| !["input", "previous_response_id", "conversation", "background"].contains(&name.as_str()));
+        Ok(Some(Self { store, previous, conversation, is_background, items, rest: Value::Object(body).to_string() }))
     }
 
-    /// Whether it names anything that is stored.
+    /// Whether the adapter needs [`Self::body`] in place of the client's.
     #[must_use]
     pub fn needs_history(&self) -> bool {
-        self.previous.is_some() || self.items.iter().any(|item| item.reference.is_some())
+        self.previous.is_some()
+            || self.conversation.is_some()
+            || self.is_background
+            || self.items.iter().any(|item| item.reference.is_some())
     }
 
     /// The size of [`Self::body`], about.
@@ -226,6 +240,21 @@ impl Request {
     fn input<'a>(&'a self, history: &'a [Bytes]) -> impl Iterator<Item = &'a Bytes> {
         history.iter().chain(self.items.iter().map(|item| &item.json))
     }
+}
+
+fn conversation_of(fields: Fields) -> Result<Option<String>, ApiError> {
+    let Some(given) = fields.get("conversation").filter(|given| !crate::fields::is_off(given)) else { return Ok(None) };
+    let id = given.as_str().or(given["id"].as_str());
+    id.map(|id| Some(id.to_owned())).ok_or_else(|| fields.invalid("conversation", "must be an id, or an object with one"))
+}
+
+/// Drops the items that a summary stands for, so that they do not count against the limit of a body.
+pub fn drop_compacted(history: &mut Vec<Bytes>) {
+    let is_summary = |item: &Bytes| {
+        compaction::may_have_compaction(Api::Responses, item)
+            && serde_json::from_slice(item).is_ok_and(|item| compaction::is_readable(&item))
+    };
+    history.drain(..history.iter().rposition(is_summary).unwrap_or(0));
 }
 
 /// A finished response, as it is stored.
@@ -265,7 +294,7 @@ impl Finished {
     /// Of the last event of a stream.
     #[must_use]
     pub fn of_event(event: &Event) -> Self {
-        Self::new(data(event)["response"].take())
+        Self::new(event.json()["response"].take())
     }
 
     /// The response object of one that could not be stored.
@@ -280,15 +309,10 @@ impl Finished {
     /// The same for the event that it came from.
     #[must_use]
     pub fn unstored_event(&self, event: &Event, reason: &ApiError) -> Event {
-        let mut data = data(event);
+        let mut data = event.json();
         data["response"] = self.unstored(reason);
         Event::typed(&data)
     }
-}
-
-fn data(event: &Event) -> Value {
-    let text = event.0.split_once("\ndata: ").map_or("", |(_, text)| text);
-    serde_json::from_str(text).unwrap_or_default()
 }
 
 /// The query of `GET /v1/responses/{id}/input_items`.
@@ -300,6 +324,9 @@ pub struct Page {
 }
 
 impl Page {
+    /// All items, oldest first.
+    pub const ALL: Self = Self { after: None, limit: usize::MAX, ascending: true };
+
     /// # Errors
     /// Names the parameter.
     pub fn read(query: &str) -> Result<Self, ApiError> {
@@ -345,16 +372,24 @@ impl Page {
     }
 }
 
-/// Checks the query of `GET /v1/responses/{id}`.
+/// The query of `GET /v1/responses/{id}`. If it asks for a stream, this is the number of the first event that it wants.
 ///
 /// # Errors
-/// It asks for a stream, which only a background response has.
-pub fn check_retrieval(query: &str) -> Result<(), ApiError> {
-    let streams = parameters(query).iter().any(|(name, value)| name == "stream" && value != "false");
-    if streams { Err(ApiError::unsupported("stream")) } else { Ok(()) }
+/// Names the parameter.
+pub fn first_event(query: &str) -> Result<Option<u64>, ApiError> {
+    let parameters = parameters(query);
+    let value = |wanted| parameters.iter().find(|(name, _)| name == wanted).map(|(_, value)| value.as_str());
+    if value("stream").is_none_or(|stream| stream == "false") {
+        return Ok(None);
+    }
+    let after = value("starting_after").map(str::parse::<u64>).transpose();
+    let after = after.map_err(|_| ApiError::invalid("starting_after", "starting_after must be the number of an event"))?;
+    Ok(Some(after.map_or(0, |after| after.saturating_add(1))))
 }
 
-fn parameters(query: &str) -> Vec<(String, String)> {
+/// The decoded pairs of a URL's query.
+#[must_use]
+pub fn parameters(query: &str) -> Vec<(String, String)> {
     let mut url = reqwest::Url::parse("query:").expect("a scheme is a URL");
     url.set_query(Some(query));
     url.query_pairs().into_owned().collect()

@@ -197,11 +197,7 @@ fn a_setting_that_is_not_implemented_is_refused_only_where_it_changes_the_answer
     ] {
         assert_eq!(prompt(Api::Messages, &body), prompt(Api::Messages, &hello(json!({}))), "{body}");
     }
-    for (name, body) in [
-        ("compact_20260112", compact(Some(tokens - 1))),
-        ("task_budget", budget(Some(tokens + 998))),
-        ("citations", cited(true, 9)),
-    ] {
+    for (name, body) in [("task_budget", budget(Some(tokens + 998))), ("citations", cited(true, 9))] {
         let error = Api::Messages.accept(&context, body.as_object().unwrap()).err().unwrap();
         assert!(error.code == "unsupported_parameter" && error.message.contains(name), "{error:?}");
         assert_eq!(count(&body).unwrap(), plain, "{name}");

@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::fields::Object;
 
 /// Quotes inside a JSON string are escaped, so an item's text never has these.
-const KEYS: [&[u8]; 3] = [b"\"results\":", b"\"caller\":", b"\"tools\":"];
+const KEYS: [&[u8]; 2] = [b"\"caller\":", b"\"tools\":"];
 
 /// The JSON of a stored item without such fields. Most items cannot have any, are not parsed, and give `None`.
 pub(super) fn without_refused_fields(json: &[u8]) -> Option<Vec<u8>> {
@@ -15,7 +15,6 @@ pub(super) fn without_refused_fields(json: &[u8]) -> Option<Vec<u8>> {
         return None;
     }
     let mut item: Object = serde_json::from_slice(json).ok()?;
-    item.shift_remove("results");
     item.shift_remove("caller");
     clean_tools(&mut item);
     serde_json::to_vec(&item).ok()
