@@ -71,7 +71,7 @@ impl Gateway {
     ) -> Result<(Client, Arc<Turns>, (T, Target)), ApiError> {
         let caller = self.await_caller(headers).await?;
         self.admit_call(&caller, call);
-        let turns = self.parsing.of(&caller.tenant);
+        let turns = self.turns(&caller);
         let (bytes, held) = turns.read(headers, body, 0).await?;
         self.check_limits_early(&caller, Api::Completions)?;
         let (gateway, asker, size) = (self.clone(), caller.clone(), bytes.len());

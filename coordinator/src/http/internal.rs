@@ -1,5 +1,7 @@
 //! Requests that a gateway sends to itself, for jobs and for summaries. They take the path of any other, without a connection.
 
+use std::sync::Arc;
+
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::HeaderMap;
@@ -10,9 +12,15 @@ use futures_util::future::BoxFuture;
 use millrace_api::adapters::{Api, ScoreRoute};
 use millrace_api::batch::Reply;
 
+use super::parsing::Turns;
 use super::{Gateway, embeddings, scores};
+use crate::tenant::Client;
 
 impl Gateway {
+    pub(super) fn turns(&self, caller: &Client) -> Arc<Turns> {
+        if self.acting.is_some() { self.parsing.of_jobs(&caller.tenant) } else { self.parsing.of(&caller.tenant) }
+    }
+
     /// `route` is the path below `/v1/`, and one that a batch may name.
     pub(super) fn post(&self, route: &str, headers: HeaderMap, body: Bytes) -> BoxFuture<'static, Response> {
         let (gateway, body) = (self.clone(), Body::from(body));

@@ -428,7 +428,7 @@ impl Gateway {
         let mut clock = Clock::start();
         let (caller, order) = (self.await_caller(headers).await?, Order::of(headers)?);
         self.admit_call(&caller, call);
-        let turns = self.parsing.of(&caller.tenant);
+        let turns = self.turns(&caller);
         let resume_bytes = order.map_or(0, |order| order.resume_bytes);
         let read = turns.read(headers, body, resume_bytes + self.image_bytes_max()).await?;
         clock.read();

@@ -14,6 +14,7 @@ use axum::body::Body;
 use axum::http::{HeaderMap, StatusCode};
 use bytes::Bytes;
 use futures_util::TryStreamExt;
+use futures_util::future::OptionFuture;
 use millrace_checkpoint::vision::ImageHeader;
 use millrace_host::{Budget, Hold, Shortage};
 use parking_lot::Mutex;
@@ -82,14 +83,19 @@ pub(super) struct Parsing {
     processors: usize,
     all: Lanes,
     memory: Budget,
-    tenants: Arc<Mutex<HashMap<String, Weak<Turns>>>>,
+    tenants: Arc<Mutex<HashMap<Queue, Weak<Turns>>>>,
 }
+
+/// A tenant, and whether the turns are those of its jobs.
+type Queue = (String, bool);
 
 /// One tenant's turns.
 pub(super) struct Turns {
     tenant: String,
     memory: Budget,
     own: Lanes,
+    /// For the turns of jobs, those of their tenant.
+    outer: Option<Arc<Turns>>,
     all: Lanes,
     /// The least that a large body takes of the budget.
     share_bytes: usize,
@@ -117,15 +123,24 @@ impl Parsing {
     }
 
     pub(super) fn of(&self, tenant: &str) -> Arc<Turns> {
-        let mut tenants = self.tenants.lock();
-        if let Some(turns) = tenants.get(tenant).and_then(Weak::upgrade) {
+        self.within(tenant, None)
+    }
+
+    /// Jobs take the tenant's turns, but queue apart. Otherwise a chat would wait behind all open lines of a batch.
+    pub(super) fn of_jobs(&self, tenant: &str) -> Arc<Turns> {
+        self.within(tenant, Some(self.of(tenant)))
+    }
+
+    fn within(&self, tenant: &str, outer: Option<Arc<Turns>>) -> Arc<Turns> {
+        let (mut tenants, queue) = (self.tenants.lock(), (tenant.to_owned(), outer.is_some()));
+        if let Some(turns) = tenants.get(&queue).and_then(Weak::upgrade) {
             return turns;
         }
         tenants.retain(|_, turns| turns.strong_count() > 0);
         let (own, all, share_bytes) = (lanes(self.processors, [1; 5]), self.all.clone(), LARGE_BYTES_MAX / self.processors);
         let (memory, held_bytes, fetches) = (self.memory.clone(), AtomicUsize::new(0), Semaphore::new(FETCHES_MAX));
-        let turns = Arc::new(Turns { tenant: tenant.into(), memory, own, all, share_bytes, held_bytes, fetches });
-        tenants.insert(tenant.to_owned(), Arc::downgrade(&turns));
+        let turns = Arc::new(Turns { tenant: tenant.into(), memory, own, outer, all, share_bytes, held_bytes, fetches });
+        tenants.insert(queue, Arc::downgrade(&turns));
         turns
     }
 }
@@ -195,7 +210,8 @@ impl Turns {
             Work::Image(_) => (4, 1),
         };
         let own = self.own[lane].clone().acquire_many_owned(permits).await;
-        let turn = (own, self.all[lane].clone().acquire_many_owned(permits).await, self.clone());
+        let outer = OptionFuture::from(self.outer.as_ref().map(|outer| outer.own[lane].clone().acquire_many_owned(permits))).await;
+        let turn = ((own, outer), self.all[lane].clone().acquire_many_owned(permits).await, self.clone());
         let crashed = |_| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "internal_error", "the request could not be processed");
         let run = move || {
             let reserved = kind.bytes().map(|bytes| turn.2.memory.reserve(bytes)).transpose();
@@ -241,6 +257,22 @@ mod tests {
             begun = begun => begun.unwrap(),
         }
         end
+    }
+
+    #[tokio::test]
+    async fn a_request_passes_the_queued_lines_of_its_tenants_jobs() {
+        let (parsing, kind, done) = (Parsing::new(1, Budget::default()), Work::Body(1), Arc::new(AtomicUsize::new(0)));
+        let end = occupy(parsing.of_jobs("a"), kind).await;
+        let (jobs, tenant) = (parsing.of_jobs("a"), parsing.of("a"));
+        let place = || {
+            let done = done.clone();
+            move || done.fetch_add(1, Relaxed)
+        };
+        let mut queued = Vec::from_iter([&jobs, &jobs, &jobs, &tenant].map(|turns| Box::pin(turns.run(kind, place()))));
+        assert!(queued.iter_mut().all(|work| work.now_or_never().is_none()), "jobs have no share beyond the tenant's");
+
+        drop(end);
+        assert_eq!(futures_util::future::try_join_all(queued).await, Ok(vec![1, 2, 3, 0]));
     }
 
     #[tokio::test]

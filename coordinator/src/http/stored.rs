@@ -257,13 +257,13 @@ impl Gateway {
     }
 
     fn access(&self, store: &Arc<Store>, caller: &Client) -> Result<Access, ApiError> {
-        Ok(Access::new(store.clone(), self.space(caller)?, self.parsing.of(&caller.tenant)))
+        Ok(Access::new(store.clone(), self.space(caller)?, self.turns(caller)))
     }
 
     fn shelf(&self, caller: &Client) -> Result<Shelf, ApiError> {
         let message = "files, batches and conversations need a response store, so start the coordinators with --response-store";
         let store = self.responses.clone().ok_or_else(|| ApiError::new(StatusCode::BAD_REQUEST, "not_supported", message))?;
-        Ok(Shelf { store, space: self.space(caller)?, turns: Some(self.parsing.of(&caller.tenant)) })
+        Ok(Shelf { store, space: self.space(caller)?, turns: Some(self.turns(caller)) })
     }
 
     /// The caller, its part of the store, and the id in the path.
