@@ -27,7 +27,7 @@ ci-docs: test-docs
 ci-chart: test-chart
 
 ci-clients:
-	$(on_built) test-clients PYTEST_ARGS='test_sdks.py test_real_model.py::test_agents_sdk_with_granite[responses-typed]'
+	$(on_built) test-clients PYTEST_ARGS='test_sdks.py test_jobs.py test_real_model.py::test_agents_sdk_with_granite[responses-typed]'
 
 ci-packages:
 	$(on_built) test-packages TESTS=test_an_install_can_be_repeated_and_serves
