@@ -171,7 +171,7 @@ class Running(unittest.TestCase):
         self.assertEqual(self.cluster.millctl(["requests", "show", request_id[-8:]]), shown)
         self.assertNotIn(request_id[-8:], self.cluster.millctl(["requests", "list", "--slower-than=1000"]))
         self.cluster.millctl(["requests", "show", "0" * 32], [5])
-        self.cluster.millctl(["requests", "show", "nonsense"], [2])
+        self.cluster.millctl(["requests", "show", "nonsense"], [5])
 
     def test_a_stream_that_loses_its_gateway_stays_in_its_trace(self):
         trace, headers = new_trace()
