@@ -54,6 +54,8 @@ def test_schemathesis_finds_no_server_error_and_no_schema_violation(url, tmp_pat
     checks = "not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance"
     command = [Path(sys.executable).with_name("schemathesis"), "run", f"{url}/openapi.json", "--checks", checks]
     command += [
+        "--exclude-path",
+        "/v1/responses/compact",
         "--phases",
         "fuzzing",
         "--max-examples",

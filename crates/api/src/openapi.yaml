@@ -60,9 +60,16 @@ paths:
     parameters: [{name: id, in: path, required: true, schema: {type: string, minLength: 1}}]
     get:
       operationId: getResponse
-      summary: A stored response
+      summary: A stored response, or with `stream` the events of a background response
+      parameters:
+        - {name: stream, in: query, schema: {type: boolean}}
+        - {name: starting_after, in: query, schema: {type: integer, minimum: 0}}
       responses:
-        "200": {description: The response, content: {application/json: {schema: {$ref: "#/components/schemas/Response"}}}}
+        "200":
+          description: The response
+          content:
+            application/json: {schema: {$ref: "#/components/schemas/Response"}}
+            text/event-stream: {}
         default: {$ref: "#/components/responses/Error"}
     delete:
       operationId: deleteResponse
@@ -101,6 +108,206 @@ paths:
                   last_id: {type: string}
                   has_more: {type: boolean}
         default: {$ref: "#/components/responses/Error"}
+  /v1/responses/{id}/cancel:
+    parameters: [{name: id, in: path, required: true, schema: {type: string, minLength: 1}}]
+    post:
+      operationId: cancelResponse
+      summary: Cancel a background response
+      responses:
+        "200": {description: Success, content: {application/json: {schema: {$ref: "#/components/schemas/Response"}}}}
+        default: {$ref: "#/components/responses/Error"}
+  /v1/responses/compact:
+    post:
+      operationId: compactResponse
+      summary: Replace a history with its summary
+      requestBody: {required: true, content: {application/json: {schema: {$ref: "#/components/schemas/ResponseRequest"}}}}
+      responses:
+        "200": {description: Success, content: {application/json: {schema: {$ref: "#/components/schemas/Compacted"}}}}
+        default: {$ref: "#/components/responses/Error"}
+  /v1/conversations:
+    post:
+      operationId: createConversation
+      summary: Create a conversation
+      requestBody: {required: true, content: {application/json: {schema: {$ref: "#/components/schemas/ConversationRequest"}}}}
+      responses:
+        "200": {description: Success, content: {application/json: {schema: {$ref: "#/components/schemas/Stored"}}}}
+        default: {$ref: "#/components/responses/Error"}
+  /v1/conversations/{id}:
+    parameters: [{name: id, in: path, required: true, schema: {type: string, minLength: 1}}]
+    get:
+      operationId: getConversation
+      summary: A conversation
+      responses:
+        "200": {description: Success, content: {application/json: {schema: {$ref: "#/components/schemas/Stored"}}}}
+        default: {$ref: "#/components/responses/Error"}
+    post:
+      operationId: updateConversation
+      summary: Replace a conversation's `metadata`
+      requestBody: {required: true, content: {application/json: {schema: {$ref: "#/components/schemas/ConversationRequest"}}}}
+      responses:
+        "200": {description: Success, content: {application/json: {schema: {$ref: "#/components/schemas/Stored"}}}}
+        default: {$ref: "#/components/responses/Error"}
+    delete:
+      operationId: deleteConversation
+      summary: Delete a conversation
+      responses:
+        "200": {description: Success, content: {application/json: {schema: {$ref: "#/components/schemas/Stored"}}}}
+        default: {$ref: "#/components/responses/Error"}
+  /v1/conversations/{id}/items:
+    parameters: [{name: id, in: path, required: true, schema: {type: string, minLength: 1}}]
+    get:
+      operationId: listItems
+      summary: A conversation's items
+      parameters:
+        - {name: after, in: query, schema: {type: string}}
+        - {name: limit, in: query, schema: {type: integer, minimum: 1, maximum: 100}}
+        - {name: order, in: query, schema: {enum: [asc, desc], default: desc}}
+      responses:
+        "200": {description: Success, content: {application/json: {schema: {$ref: "#/components/schemas/Page"}}}}
+        default: {$ref: "#/components/responses/Error"}
+    post:
+      operationId: addItems
+      summary: Add `items` to a conversation
+      requestBody: {required: true, content: {application/json: {schema: {$ref: "#/components/schemas/ConversationRequest"}}}}
+      responses:
+        "200": {description: Success, content: {application/json: {schema: {$ref: "#/components/schemas/Page"}}}}
+        default: {$ref: "#/components/responses/Error"}
+  /v1/conversations/{id}/items/{item}:
+    parameters: [{name: id, in: path, required: true, schema: {type: string, minLength: 1}}, {name: item, in: path, required: true, schema: {type: string, minLength: 1}}]
+    get:
+      operationId: getItem
+      summary: An item of a conversation
+      responses:
+        "200": {description: Success, content: {application/json: {schema: {$ref: "#/components/schemas/Stored"}}}}
+        default: {$ref: "#/components/responses/Error"}
+    delete:
+      operationId: deleteItem
+      summary: Delete an item of a conversation
+      responses:
+        "200": {description: Success, content: {application/json: {schema: {$ref: "#/components/schemas/Stored"}}}}
+        default: {$ref: "#/components/responses/Error"}
+  /v1/files:
+    get:
+      operationId: listFiles
+      summary: The tenant's files
+      parameters:
+        - {name: after, in: query, schema: {type: string}}
+        - {name: limit, in: query, schema: {type: integer, minimum: 1, maximum: 10000}}
+        - {name: order, in: query, schema: {enum: [asc, desc], default: desc}}
+        - {name: purpose, in: query, schema: {type: string}}
+      responses:
+        "200": {description: Success, content: {application/json: {schema: {$ref: "#/components/schemas/Page"}}}}
+        default: {$ref: "#/components/responses/Error"}
+    post:
+      operationId: uploadFile
+      summary: Upload a file of up to 512 MiB
+      requestBody: {required: true, content: {multipart/form-data: {schema: {$ref: "#/components/schemas/FileRequest"}}}}
+      responses:
+        "200": {description: Success, content: {application/json: {schema: {$ref: "#/components/schemas/Stored"}}}}
+        default: {$ref: "#/components/responses/Error"}
+  /v1/files/{id}:
+    parameters: [{name: id, in: path, required: true, schema: {type: string, minLength: 1}}]
+    get:
+      operationId: getFile
+      summary: A file's name, size and purpose
+      responses:
+        "200": {description: Success, content: {application/json: {schema: {$ref: "#/components/schemas/Stored"}}}}
+        default: {$ref: "#/components/responses/Error"}
+    delete:
+      operationId: deleteFile
+      summary: Delete a file
+      responses:
+        "200": {description: Success, content: {application/json: {schema: {$ref: "#/components/schemas/Stored"}}}}
+        default: {$ref: "#/components/responses/Error"}
+  /v1/files/{id}/content:
+    parameters: [{name: id, in: path, required: true, schema: {type: string, minLength: 1}}]
+    get:
+      operationId: downloadFile
+      summary: A file's bytes
+      responses:
+        "200": {description: Success, content: {application/octet-stream: {}}}
+        default: {$ref: "#/components/responses/Error"}
+  /v1/batches:
+    get:
+      operationId: listBatches
+      summary: The tenant's batches
+      parameters:
+        - {name: after, in: query, schema: {type: string}}
+        - {name: limit, in: query, schema: {type: integer, minimum: 1, maximum: 100}}
+      responses:
+        "200": {description: Success, content: {application/json: {schema: {$ref: "#/components/schemas/Page"}}}}
+        default: {$ref: "#/components/responses/Error"}
+    post:
+      operationId: createBatch
+      summary: Answer the lines of a file
+      requestBody: {required: true, content: {application/json: {schema: {$ref: "#/components/schemas/BatchRequest"}}}}
+      responses:
+        "200": {description: Success, content: {application/json: {schema: {$ref: "#/components/schemas/Stored"}}}}
+        default: {$ref: "#/components/responses/Error"}
+  /v1/batches/{id}:
+    parameters: [{name: id, in: path, required: true, schema: {type: string, minLength: 1}}]
+    get:
+      operationId: getBatch
+      summary: A batch and its progress
+      responses:
+        "200": {description: Success, content: {application/json: {schema: {$ref: "#/components/schemas/Stored"}}}}
+        default: {$ref: "#/components/responses/Error"}
+  /v1/batches/{id}/cancel:
+    parameters: [{name: id, in: path, required: true, schema: {type: string, minLength: 1}}]
+    post:
+      operationId: cancelBatch
+      summary: Cancel a batch
+      responses:
+        "200": {description: Success, content: {application/json: {schema: {$ref: "#/components/schemas/Stored"}}}}
+        default: {$ref: "#/components/responses/Error"}
+  /v1/messages/batches:
+    get:
+      operationId: listMessageBatches
+      summary: The tenant's message batches
+      parameters:
+        - {name: after_id, in: query, schema: {type: string}}
+        - {name: before_id, in: query, schema: {type: string}}
+        - {name: limit, in: query, schema: {type: integer, minimum: 1, maximum: 1000}}
+      responses:
+        "200": {description: Success, content: {application/json: {schema: {$ref: "#/components/schemas/Page"}}}}
+        default: {$ref: "#/components/responses/AnthropicError"}
+    post:
+      operationId: createMessageBatch
+      summary: Answer many requests of the Messages API
+      requestBody: {required: true, content: {application/json: {schema: {$ref: "#/components/schemas/MessageBatchRequest"}}}}
+      responses:
+        "200": {description: Success, content: {application/json: {schema: {$ref: "#/components/schemas/Stored"}}}}
+        default: {$ref: "#/components/responses/AnthropicError"}
+  /v1/messages/batches/{id}:
+    parameters: [{name: id, in: path, required: true, schema: {type: string, minLength: 1}}]
+    get:
+      operationId: getMessageBatch
+      summary: A message batch and its progress
+      responses:
+        "200": {description: Success, content: {application/json: {schema: {$ref: "#/components/schemas/Stored"}}}}
+        default: {$ref: "#/components/responses/AnthropicError"}
+    delete:
+      operationId: deleteMessageBatch
+      summary: Delete a message batch that has ended
+      responses:
+        "200": {description: Success, content: {application/json: {schema: {$ref: "#/components/schemas/Stored"}}}}
+        default: {$ref: "#/components/responses/AnthropicError"}
+  /v1/messages/batches/{id}/cancel:
+    parameters: [{name: id, in: path, required: true, schema: {type: string, minLength: 1}}]
+    post:
+      operationId: cancelMessageBatch
+      summary: Cancel a message batch
+      responses:
+        "200": {description: Success, content: {application/json: {schema: {$ref: "#/components/schemas/Stored"}}}}
+        default: {$ref: "#/components/responses/AnthropicError"}
+  /v1/messages/batches/{id}/results:
+    parameters: [{name: id, in: path, required: true, schema: {type: string, minLength: 1}}]
+    get:
+      operationId: getMessageBatchResults
+      summary: One line of JSON for each request
+      responses:
+        "200": {description: Success, content: {application/octet-stream: {}}}
+        default: {$ref: "#/components/responses/AnthropicError"}
   /v1/messages:
     post:
       operationId: createMessage
@@ -801,10 +1008,16 @@ components:
                           call_id: {type: string}
                           tools: {$ref: "#/components/schemas/ResponseTools"}
                       - $ref: "#/components/schemas/Reasoning"
+                      - $ref: "#/components/schemas/Compaction"
                       - {type: object, required: [type, id], properties: {type: {const: item_reference}, id: {type: string}}}
             instructions: {type: string}
             store: {type: boolean, default: true}
             previous_response_id: {type: string}
+            conversation: {anyOf: [{type: string}, {type: object, required: [id], properties: {id: {type: string}}}]}
+            background: {type: boolean}
+            context_management:
+              type: array
+              items: {type: object, required: [type], properties: {type: {const: compaction}, compact_threshold: {type: integer, minimum: 1}}}
             max_output_tokens: {$ref: "#/components/schemas/Limit"}
             include: {type: array, items: {type: string, examples: [message.output_text.logprobs]}}
             top_logprobs: {$ref: "#/components/schemas/Top"}
@@ -843,7 +1056,7 @@ components:
         created_at: {type: integer}
         completed_at: {type: [integer, "null"]}
         model: {type: string}
-        status: {enum: [completed, incomplete]}
+        status: {enum: [completed, incomplete, queued, in_progress, failed, cancelled]}
         store: {type: boolean, description: Whether it was stored}
         previous_response_id: {type: [string, "null"]}
         millrace_store_error: {type: object, description: Why it could not be stored, required: [code, message]}
@@ -859,8 +1072,9 @@ components:
               - $ref: "#/components/schemas/CustomToolCall"
               - $ref: "#/components/schemas/ToolSearchCall"
               - $ref: "#/components/schemas/Reasoning"
+              - $ref: "#/components/schemas/Compaction"
         usage:
-          type: object
+          type: [object, "null"]
           required: [input_tokens, input_tokens_details, output_tokens, output_tokens_details, total_tokens]
           properties:
             input_tokens: {$ref: "#/components/schemas/Count"}
@@ -869,8 +1083,53 @@ components:
             output_tokens_details: {type: object, required: [reasoning_tokens]}
             total_tokens: {$ref: "#/components/schemas/Count"}
 
+    Compaction: {type: object, required: [type, encrypted_content], properties: {type: {const: compaction}, encrypted_content: {type: string}}}
+    Compacted:
+      type: object
+      required: [id, object, output, usage]
+      properties: {object: {const: response.compaction}, output: {type: array, items: {$ref: "#/components/schemas/Compaction"}}}
+
+    Stored: {type: object, description: It has the fields of the vendor's object, required: [id], properties: {id: {type: string}}}
+    Page:
+      type: object
+      required: [data, has_more]
+      properties: {data: {type: array, items: {$ref: "#/components/schemas/Stored"}}, has_more: {type: boolean}}
+    Expiry:
+      type: object
+      required: [anchor, seconds]
+      properties: {anchor: {const: created_at}, seconds: {type: integer, minimum: 3600, maximum: 2592000}}
+    ConversationRequest:
+      type: object
+      properties: {items: {type: array, items: {type: object}, description: As in a response's `input`}, metadata: {type: object}}
+    FileRequest:
+      type: object
+      required: [file, purpose]
+      properties:
+        file: {type: string, format: binary}
+        purpose: {enum: [batch, user_data, assistants]}
+        "expires_after[anchor]": {const: created_at}
+        "expires_after[seconds]": {type: integer, minimum: 3600, maximum: 2592000}
+    BatchRequest:
+      type: object
+      required: [input_file_id, endpoint, completion_window]
+      properties:
+        input_file_id: {type: string}
+        endpoint: {enum: [/v1/chat/completions, /v1/completions, /v1/responses, /v1/messages, /v1/embeddings, /v1/score, /v1/rerank]}
+        completion_window: {const: 24h}
+        metadata: {type: object}
+        output_expires_after: {$ref: "#/components/schemas/Expiry"}
+    MessageBatchRequest:
+      type: object
+      required: [requests]
+      properties:
+        requests:
+          type: array
+          maxItems: 100000
+          items: {type: object, required: [custom_id, params], properties: {custom_id: {type: string}, params: {type: object}}}
+
     Block:
       anyOf:
+        - {type: object, required: [type, content], properties: {type: {const: compaction}, content: {type: [string, "null"]}}}
         - $ref: "#/components/schemas/TextPart"
         - {type: object, required: [type, thinking], properties: {type: {const: thinking}, thinking: {type: string}, signature: {type: string}}}
         - type: object
@@ -969,7 +1228,8 @@ components:
           properties:
             edits:
               type: array
-              items: {type: object, required: [type], properties: {type: {enum: [clear_thinking_20251015, clear_tool_uses_20250919]}}}
+              items: {type: object, required: [type], properties: {type: {enum: [clear_thinking_20251015, clear_tool_uses_20250919, compact_20260112]}}}
+        compaction: {type: object, required: [type], properties: {type: {const: summarize}, instructions: {type: string}}}
         thread:
           description: Keeps the conversation in the response store
           anyOf:
@@ -1004,7 +1264,7 @@ components:
         context_management: {type: object, required: [applied_edits], properties: {applied_edits: {type: array, items: {type: object}}}}
         millrace_store_error: {type: object, required: [code, message], description: Why the turn of a thread was not stored}
         content: {type: array, items: {$ref: "#/components/schemas/Block"}}
-        stop_reason: {enum: [end_turn, max_tokens, model_context_window_exceeded, stop_sequence, tool_use]}
+        stop_reason: {enum: [end_turn, max_tokens, model_context_window_exceeded, stop_sequence, tool_use, compaction]}
         stop_sequence: {type: [string, "null"]}
         usage:
           type: object
