@@ -25,6 +25,8 @@ pub(crate) struct Tenants {
     shared_from_s: f64,
     shared_until_s: f64,
     each: Vec<Tenant>,
+    #[serde(skip)]
+    has_slo: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -70,7 +72,8 @@ impl Tenants {
         for tenant in each.iter_mut().filter(|_| all_engines > 0.0) {
             tenant.share = tenant.engines.map(|engines| engines / all_engines);
         }
-        Self { shared_from_s: shared_ns.start as f64 / 1e9, shared_until_s: shared_ns.end as f64 / 1e9, each }
+        let [shared_from_s, shared_until_s] = [shared_ns.start, shared_ns.end].map(|ns| ns as f64 / 1e9);
+        Self { shared_from_s, shared_until_s, each, has_slo: about.has_slo() }
     }
 
     /// The figures in a folder of results, if its run had tenants.
@@ -123,7 +126,8 @@ impl Tenants {
         let row = |own: &Tenant| {
             let counts = [own.name.clone(), own.requests.to_string(), own.refused.to_string(), share(own.share)];
             let times = [own.ttft_p50_ms, own.ttft_p99_ms, own.tpot_p50_ms].map(time);
-            [&counts[..], &times, &[own.hit_rate, own.slo_attainment].map(share)].concat()
+            let attainment = own.slo_attainment.filter(|_| self.has_slo);
+            [&counts[..], &times, &[own.hit_rate, attainment].map(share)].concat()
         };
         self.each.iter().map(row).collect()
     }
@@ -149,7 +153,7 @@ impl Tenant {
             ttft_p99_ms: quantile(completed().filter_map(|record| record.ttft_ms()), 0.99),
             tpot_p50_ms: quantile(completed().filter_map(|record| record.tpot_ms()), 0.5),
             hit_rate: ratio(cached_tokens, prompt_tokens),
-            slo_attainment: ratio(met as u64, counted.len() as u64).filter(|_| about.has_slo()),
+            slo_attainment: ratio(met as u64, counted.len() as u64),
         }
     }
 }
