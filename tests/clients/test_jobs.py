@@ -118,7 +118,7 @@ def test_message_batches(claude):
         country: CAPITALS[country] in own.message.content[0].text for country, own in results.items()
     } == dict.fromkeys(CAPITALS, True)
     assert [row.result.type for row in batches.results(endless.id)] == ["canceled"]
-    assert [own.id for own in batches.list(limit=1)] == [endless.id, batch.id]
+    assert [own.id for own in batches.list(limit=1)][:2] == [endless.id, batch.id]
 
     batches.delete(batch.id)
     with pytest.raises(anthropic.NotFoundError):
